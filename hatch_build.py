@@ -24,17 +24,17 @@ COMPILED = (
     "simulator/engines/event.py",
     "simulator/engines/longest_path.py",
     "simulator/engines/stretch.py",
-    "simulator/network/few_flows.py",
-    "simulator/network/fluid.py",
-    "simulator/network/local_rates.py",
-    "simulator/network/one_by_one.py",
+    "simulator/engines/network/few_flows.py",
+    "simulator/engines/network/fluid.py",
+    "simulator/engines/network/local_rates.py",
+    "simulator/engines/network/one_by_one.py",
 )
 READ = (  # for the types in them; what else is imported can be anything
     "records.py",
     "topologies/units.py",
     "topologies/graphs/arrays.py",
     "simulator/engines/*.py",
-    "simulator/network/*.py",
+    "simulator/engines/network/*.py",
 )
 NOT_COMPILED = (
     "Compiling failed, as said above; it takes a C compiler and Python's headers. "

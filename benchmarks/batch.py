@@ -31,9 +31,9 @@ import numpy as np
 from measuring import interleaved, rates, ratios, spread, timed
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.batch import Splits, predict_batch
-from rehearsal.simulator.batch.all_splits import all_splits
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.batch import Splits, predict_batch
+from rehearsal.simulator.prediction.batch.all_splits import all_splits
 
 PLANS = Path(__file__).parent.parent / "plans"
 RECOMPUTE = {"none": "none", "selective": "attn_only", "full": "full"}

@@ -13,8 +13,10 @@ from collections.abc import Callable
 
 from measuring import Sample, interleaved, ratios, spread, timed
 
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
 
 SIZES = ("64 MiB", "64 kB")
 GOAL = 3  # times as long as one ring

@@ -33,8 +33,8 @@ from numpy.typing import ArrayLike
 from simgrid_ring import MODEL, referee_run, written
 from typing_extensions import override
 
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.network import FluidNetwork, Router, Traffic
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
 from rehearsal.topologies.graphs import Routes, build
 from rehearsal.topologies.graphs.arrays import Floats
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths

@@ -17,12 +17,12 @@ from pathlib import Path
 import simpy
 from measuring import Sample, interleaved, rates, ratios, spread, timed
 
-from rehearsal.simulator.collector import collector_paused
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import Graph, build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import job_graph, prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import job_graph, prepare
+from rehearsal.simulator.process.collector import collector_paused
 
 PLANS = Path(__file__).parent.parent / "plans"
 GOAL = 1 / 2

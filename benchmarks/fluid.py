@@ -19,7 +19,7 @@ import numpy as np
 from measuring import interleaved, ratios, spread, timed
 from scipy.sparse import csr_array
 
-from rehearsal.simulator.network.fair import Flows, fill
+from rehearsal.simulator.engines.network.fair import Flows, fill
 from rehearsal.topologies.graphs import Routes, build, routes
 
 PRODUCTS = 20  # to a sample, as one is near the clock's resolution

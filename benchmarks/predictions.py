@@ -27,11 +27,11 @@ import numpy as np
 from batch import PLANS, calculon
 from measuring import Sample, interleaved, process, ratios, spread, timed
 
+from rehearsal.simulator.analyses.scaling.sweep import scale
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.batch import Splits
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.result import Engine
-from rehearsal.simulator.scaling.sweep import scale
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.batch import Splits
+from rehearsal.simulator.prediction.results.prediction import Engine
 
 IMPORTS = [sys.executable, "-c", "import numpy, simpy"]
 LLAMA = {  # on 16,384 devices behind a switch, as Meta trained it

@@ -29,7 +29,7 @@ import simpy
 from measuring import compiled
 from simgrid_cases import MOST_FLOWS, SETS, Case, Flow, cases
 
-from rehearsal.simulator.network import FluidNetwork
+from rehearsal.simulator.engines.network import FluidNetwork
 
 MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
 PRECISION = {

@@ -25,10 +25,10 @@ import numpy as np
 from measuring import Sample, compiled, interleaved, ratios, spread, timed
 from simgrid_ring import referee_run, written
 
-from rehearsal.simulator.clock import Clock
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.collector import collector_paused
-from rehearsal.simulator.network import FluidNetwork, Traffic
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic
+from rehearsal.simulator.process.collector import collector_paused
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 

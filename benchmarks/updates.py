@@ -15,9 +15,9 @@ import argparse
 from events import bare_loop
 from measuring import interleaved, rates, ratios, spread, timed
 
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.runs.schemes.asynchronous import Asynchronous
-from rehearsal.simulator.runs.simulate import setting_of
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.runs.schemes.asynchronous import Asynchronous
+from rehearsal.simulator.prediction.runs.simulate import setting_of
 
 WORKERS = 1_000
 GOAL = 10_000

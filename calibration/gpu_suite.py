@@ -33,7 +33,7 @@ from rehearsal.calibration.machine.split_runs import split_runs
 from rehearsal.calibration.machine.sweep import to_stderr
 from rehearsal.calibration.machine.table_of_steps import steps_table, summaries
 from rehearsal.calibration.measuring_conditions import conditions, quieten
-from rehearsal.simulator.plans.text.dumping import to_toml
+from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.topologies.units import Seconds
 
 _SHARES = {"kernels": 0.45, "steps": 0.4, "copies": 0.05, "splits": 0.1}

@@ -19,6 +19,7 @@ huggingface/peft, `src/peft/tuners/lora/layer.py`, `Linear.forward`.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Literal
 
 from rehearsal.models.mixture import ExpertLinear
@@ -30,7 +31,6 @@ from rehearsal.models.operators import (
     Operator,
     Split,
 )
-from rehearsal.records import replace
 
 Matrices = Literal["all", "qkv"]
 """Of a block, those that adapters stand beside."""

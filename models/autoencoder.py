@@ -18,6 +18,8 @@ Source: Le et al., arXiv:1112.6209, section 3 and figure 1 (18 x 18 receptive fi
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.convolutional.blocks import Maps
 from rehearsal.models.convolutional.path import Path
@@ -30,7 +32,6 @@ from rehearsal.models.operators import (
     Split,
     Window,
 )
-from rehearsal.records import NamedTuple, replace
 
 IMAGE = Maps(3, 200, 200)
 _CONTRAST = 5  # side of the neighbourhood that normalises a place

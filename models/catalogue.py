@@ -14,6 +14,7 @@ transformer is imported when a plan names it.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Literal, get_args
 
@@ -29,7 +30,6 @@ from rehearsal.models.transformer_overrides import (
     replaced_shape,
 )
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
-from rehearsal.records import dataclass
 
 if TYPE_CHECKING:
     from rehearsal.models.networks import Network

@@ -19,13 +19,14 @@ the tests count; Zhu et al., Hyper-Connections, arXiv:2409.19606, from memory.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import Normalisation
 from rehearsal.models.key_choice import KeyScores
 from rehearsal.models.operators import Elementwise, Linear, Operator
 from rehearsal.models.transformer_elements import norm_of, vectors
 from rehearsal.models.transformer_shape import Compression, TransformerShape
-from rehearsal.records import replace
 
 OUTPUT_GROUPS = "output groups"
 """Name of an operator that no tensor rank divides."""

@@ -14,7 +14,7 @@ step around a ring, TransformerEngine's context_parallel.py.
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
 
 
 class Square(NamedTuple):

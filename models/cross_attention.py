@@ -15,12 +15,12 @@ huggingface/transformers.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from rehearsal.models.attention import core_attention, project, qkv_layout
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.transformer_elements import norm, residual
 from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.records import replace
 
 
 def cross_attention(shape: TransformerShape) -> tuple[Operator, ...]:

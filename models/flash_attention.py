@@ -21,10 +21,12 @@ partial results, Liu et al., Ring Attention, arXiv:2310.01889, section 3 (from m
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from typing import NamedTuple
+
 from rehearsal.models.context import Square, whole_square
 from rehearsal.models.operators import Split
 from rehearsal.models.work import Attended, Share, Work, memory_work
-from rehearsal.records import NamedTuple, dataclass
 
 _FORWARD_PRODUCTS = 2
 _STATISTIC_BYTES = 4  # log-sum-exp of a row, fp32

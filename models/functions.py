@@ -6,9 +6,8 @@ function, with what its arguments do not say.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Literal
-
-from rehearsal.records import dataclass
 
 _MOST_BLOCKS = 64
 

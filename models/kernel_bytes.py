@@ -16,8 +16,9 @@ torchtitan rotates, it leaves to PyTorch.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rehearsal.models.transformer_shape import Kernels
-from rehearsal.records import NamedTuple
 
 
 class Moved(NamedTuple):

@@ -13,12 +13,13 @@ of huggingface/transformers.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.models.context import whole_square
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.transformer_elements import vectors
 from rehearsal.models.transformer_shape import Indexer, TransformerShape
 from rehearsal.models.work import Share, Work
-from rehearsal.records import dataclass
 
 _INDEX_BYTES = 4
 

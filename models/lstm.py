@@ -15,7 +15,9 @@ Source of the dropouts and of the language models' shape: Zaremba et al.,
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from rehearsal.models.classification import cross_entropy
 from rehearsal.models.functions import Dropout
@@ -29,7 +31,6 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.wiring import CHAIN, LAST_TOKEN
-from rehearsal.records import NamedTuple, replace
 
 
 class LstmShape(NamedTuple):

@@ -15,11 +15,11 @@ beyond that is decided in the lowering.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from rehearsal.models.operators.operator import Split
 from rehearsal.models.work import Share, Work, matrix_work, memory_work
-from rehearsal.records import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)

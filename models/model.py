@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Literal
 
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
 from rehearsal.models.wiring import CHAIN, PREVIOUS, Reads
 from rehearsal.models.work import Share
-from rehearsal.records import dataclass, field
 
 LayerRole = Literal["embedding", "block", "head"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import NamedTuple
 
 from rehearsal.models.autoencoder import COATES, coates2013, le2012
 from rehearsal.models.convolutional import (
@@ -27,7 +28,6 @@ from rehearsal.models.recommendation import (
     CRITEO_TERABYTE,
     dlrm,
 )
-from rehearsal.records import NamedTuple
 
 IMAGE_KEYS = ("image", "thinning")
 

@@ -6,9 +6,11 @@ the count with the published one.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import NamedTuple
+
 from rehearsal.models.transformer_shape import Experts, Latent, TransformerShape
 from rehearsal.models.transformer_traits import QWEN3
-from rehearsal.records import NamedTuple, replace
 
 _NANOGPT = "GPT-2 dimensions as in karpathy/nanoGPT model.py, from_pretrained"
 _SC21 = "Narayanan et al., arXiv:2104.04473, table 1"

@@ -18,8 +18,10 @@ tests/feature_specs/criteo_f15.yaml.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import lru_cache
 from itertools import pairwise
+from typing import NamedTuple
 
 from rehearsal.models.functions import Activation, Loss, Pairs, Stack
 from rehearsal.models.model import Layer, Model
@@ -32,7 +34,6 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.wiring import INPUT, PREVIOUS, carried
-from rehearsal.records import NamedTuple, replace
 
 
 class Dlrm(NamedTuple):

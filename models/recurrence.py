@@ -23,11 +23,11 @@ section 3, both from memory.
 
 from __future__ import annotations
 
-from typing import Literal
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
 
 from rehearsal.models.operators.operator import Split
 from rehearsal.models.work import Share, Work, matrix_work
-from rehearsal.records import NamedTuple, dataclass, replace
 
 _PRODUCTS = {"decay": (1, 1, 2), "delta": (3, 2, 3)}
 """Products of c n, c p and n p numbers by each token of a head."""

@@ -18,9 +18,10 @@ pytorch/pytorch, torch/csrc/autograd/functions/tensor.cpp, CopySlices::apply_imp
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.models.operators import Split
 from rehearsal.models.work import Share, Work, WorkKind, memory_work
-from rehearsal.records import dataclass
 
 _ROWS_PER_BLOCK = 4
 _LONGEST_ROW = 8192

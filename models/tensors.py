@@ -7,6 +7,7 @@ the sizes of tensors are part of the description.
 from __future__ import annotations
 
 from math import prod
+from typing import NamedTuple
 
 from rehearsal.models.functions import HeadGains, Normalisation
 from rehearsal.models.mixture import ExpertLinear
@@ -21,7 +22,6 @@ from rehearsal.models.operators import (
     Lstm,
     Operator,
 )
-from rehearsal.records import NamedTuple
 
 
 class Tensor(NamedTuple):

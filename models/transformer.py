@@ -14,6 +14,7 @@ Layers that predict further tokens (DeepSeek-V3's MTP) are left out.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import cycle, islice
 
 from rehearsal.models.compressed_attention import last_streams
@@ -26,7 +27,6 @@ from rehearsal.models.transformer_block import block, reads
 from rehearsal.models.transformer_elements import activation, dropout, norm, norm_of
 from rehearsal.models.transformer_shape import Family, Kind, TransformerShape
 from rehearsal.models.wiring import CHAIN, FIRST_TOKEN, INPUT, Reads
-from rehearsal.records import replace
 
 __all__ = ["Family", "TransformerShape", "transformer"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import fields, replace
 from typing import Any, cast, get_args
 
 from rehearsal.models.overrides import boolean, integer, number, refuse_unknown, require
@@ -14,7 +15,6 @@ from rehearsal.models.transformer_shape import (
     Latent,
     TransformerShape,
 )
-from rehearsal.records import names_of, replace
 
 _DIMENSIONS = (
     "layers",
@@ -34,7 +34,7 @@ _EXPERT_KEYS = (
     "dense_layers",
     "capacity_factor",
 )
-_LATENT_KEYS = names_of(Latent)
+_LATENT_KEYS = tuple(key.name for key in fields(Latent))
 TRANSFORMER_KEYS = (
     *_DIMENSIONS,
     *_EXPERT_KEYS,

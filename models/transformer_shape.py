@@ -5,11 +5,11 @@ Every message of a ValueError begins with the key of the plan that does not fit.
 
 from __future__ import annotations
 
-from typing import Any, Literal, get_args
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple, get_args
 
 from rehearsal.models.recurrence import Recurrence, SelectiveScan
 from rehearsal.models.transformer_traits import TRAITS, Family, Traits
-from rehearsal.records import NamedTuple, dataclass
 
 __all__ = [
     "Attention",

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Literal
-
-from rehearsal.records import dataclass, replace
 
 Family = Literal["gpt", "bert", "llama"]
 

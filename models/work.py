@@ -14,9 +14,8 @@ bytes it moves.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Literal
-
-from rehearsal.records import dataclass
 
 WorkKind = Literal[
     "matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"

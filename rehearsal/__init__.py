@@ -13,34 +13,33 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.api import simulate
-    from rehearsal.simulator.comparing import Comparison, compare
+    from rehearsal.simulator.analyses.comparing import Comparison, compare
+    from rehearsal.simulator.analyses.learning import learn
+    from rehearsal.simulator.analyses.scaling import Scaling, scale
+    from rehearsal.simulator.analyses.search import Search, search
+    from rehearsal.simulator.analyses.traces import compare_trace
+    from rehearsal.simulator.api import Result, simulate
     from rehearsal.simulator.errors import PlanError, RehearsalError
-    from rehearsal.simulator.importing import import_plan
-    from rehearsal.simulator.learning import learn
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.plot import plot_breakdown, plot_timeline
-    from rehearsal.simulator.results.result import Result
-    from rehearsal.simulator.scaling import Scaling, scale
-    from rehearsal.simulator.search import Search, search
-    from rehearsal.simulator.traces import compare_trace
+    from rehearsal.simulator.interop.importing import import_plan
+    from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
+    from rehearsal.simulator.planning.plan import Plan
 else:
     _HOMES = {
-        "Comparison": "rehearsal.simulator.comparing",
-        "Plan": "rehearsal.simulator.plan",
+        "Comparison": "rehearsal.simulator.analyses.comparing",
+        "Plan": "rehearsal.simulator.planning.plan",
         "PlanError": "rehearsal.simulator.errors",
         "RehearsalError": "rehearsal.simulator.errors",
-        "Result": "rehearsal.simulator.results.result",
-        "Scaling": "rehearsal.simulator.scaling",
-        "Search": "rehearsal.simulator.search",
-        "compare": "rehearsal.simulator.comparing",
-        "compare_trace": "rehearsal.simulator.traces",
-        "import_plan": "rehearsal.simulator.importing",
-        "learn": "rehearsal.simulator.learning",
-        "plot_breakdown": "rehearsal.simulator.plot",
-        "plot_timeline": "rehearsal.simulator.plot",
-        "scale": "rehearsal.simulator.scaling",
-        "search": "rehearsal.simulator.search",
+        "Result": "rehearsal.simulator.api",
+        "Scaling": "rehearsal.simulator.analyses.scaling",
+        "Search": "rehearsal.simulator.analyses.search",
+        "compare": "rehearsal.simulator.analyses.comparing",
+        "compare_trace": "rehearsal.simulator.analyses.traces",
+        "import_plan": "rehearsal.simulator.interop.importing",
+        "learn": "rehearsal.simulator.analyses.learning",
+        "plot_breakdown": "rehearsal.simulator.output.plot",
+        "plot_timeline": "rehearsal.simulator.output.plot",
+        "scale": "rehearsal.simulator.analyses.scaling",
+        "search": "rehearsal.simulator.analyses.search",
         "simulate": "rehearsal.simulator.api",
     }
 

@@ -19,11 +19,7 @@ from typing import cast
 
 from typing_extensions import override
 
-TODAY = {
-    "calibration.torch_engine.studies": "rehearsal.calibration.studies",
-    "calibration": "rehearsal.calibration",
-    "simulator": "rehearsal.simulator",
-}
+from rehearsal.moved import MOVED, current_name
 
 
 def stand_in(name: str) -> None:
@@ -37,9 +33,14 @@ def stand_in(name: str) -> None:
         if users.loader:
             users.loader.exec_module(module)
         return
-    public = "rehearsal" if name == "simulator" else TODAY[name]
+    public = "rehearsal" if name == "simulator" else MOVED[name]
     sys.modules[name] = import_module(public)
-    sys.meta_path.insert(0, _OldNames(name))
+    redirect_below(name)
+
+
+def redirect_below(package: str) -> None:
+    """Make the released names of a package's modules import the current modules."""
+    sys.meta_path.insert(0, _OldNames(package))
 
 
 def _found_elsewhere(name: str) -> ModuleSpec | None:
@@ -76,7 +77,7 @@ class _OldNames(MetaPathFinder, InspectLoader):
 
     @override
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = import_module(_today(spec.name))
+        module = import_module(cast("str", current_name(spec.name)))
         spec.loader_state = module.__spec__
         return module
 
@@ -104,10 +105,5 @@ class _OldNames(MetaPathFinder, InspectLoader):
 
     @staticmethod
     def _found(name: str) -> ModuleSpec | None:
-        return util.find_spec(_today(name))
-
-
-def _today(name: str) -> str:
-    """Name of a module today."""
-    old = next(old for old in TODAY if f"{name}.".startswith(f"{old}."))
-    return TODAY[old] + name.removeprefix(old)
+        current = current_name(name)
+        return util.find_spec(current) if current else None

@@ -1,6 +1,8 @@
-"""The machine that predicts: plans, lowering, prices, engines, results, commands."""
+"""The simulator: planning, cost models, engines, prediction, analyses and output."""
 
-if __name__ == "simulator":  # so programs import it that are older than `rehearsal`
-    from rehearsal.old_names import stand_in
+from rehearsal.old_names import redirect_below, stand_in
 
+if __name__ == "simulator":  # the package's name in programs older than `rehearsal`
     stand_in(__name__)
+else:
+    redirect_below(__name__)

@@ -1,49 +1,68 @@
-"""One verb: `simulate(plan) -> Result`."""
+"""The public entry point: `simulate(plan) -> Result`."""
 
 from __future__ import annotations
 
-import sys
-from functools import cache
+from dataclasses import fields
+from functools import partial
+from html import escape
 from os import PathLike
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
-from rehearsal.records import replace, values_of
-from rehearsal.simulator.collector import collector_paused
-from rehearsal.simulator.engines.graph import raise_deadlock
-from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.intervals.published import step_interval
-from rehearsal.simulator.job import (
-    Job,
-    in_order,
-    job_graph,
-    priced,
-    staged,
-)
-from rehearsal.simulator.memory.micro_batch import with_micro_batches
-from rehearsal.simulator.memory.peak import peak, step_peak
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.long_step import Ran, Rounds, long_step
-from rehearsal.simulator.results.metrics import (
-    Breakdown,
-    LedgerRow,
-    breakdowns,
-    calls_of,
-    ledger_rows,
-)
-from rehearsal.simulator.results.reading import reading_wait, with_reading
-from rehearsal.simulator.results.result import ENGINES, Engine, Result
-from rehearsal.simulator.results.timeline import Timeline, timeline
-from rehearsal.simulator.results.unread import Unread
-from rehearsal.simulator.results.utilization import (
-    hardware_flop_utilization,
-    model_flop_utilization,
-)
-from rehearsal.simulator.steady import Run, few_rounds
-from rehearsal.simulator.version import VERSION
+from rehearsal.simulator.output.reporting.frames import data_frame
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.unread import Unread
 from rehearsal.topologies.profile import Profile
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
-@collector_paused()
+_FIELDS = tuple(each.name for each in fields(Prediction))
+
+
+class Result(Unread, Prediction):
+    """A `Prediction` that can also be plotted, tabulated and written as HTML."""
+
+    __slots__ = ("_unread",)
+
+    def plot(self, path: str | PathLike[str] | None = None) -> Figure:
+        """Where the step goes as a matplotlib figure, written to `path` if given.
+
+        Raises:
+            UnknownFormat: the suffix of `path` is none that is written.
+        """
+        from rehearsal.simulator.output.plot import plot_breakdown  # noqa: PLC0415 - matplotlib is heavy
+
+        return plot_breakdown(self, path)
+
+    def to_html(self, path: str | PathLike[str] | None = None) -> str:
+        """Prediction as one page that opens offline, written to `path` if given.
+
+        For its bars and sliders the plan is predicted again with some keys changed.
+        """
+        from rehearsal.simulator.output.page import page_of  # noqa: PLC0415 - predicts, and draws
+
+        page = page_of(self)
+        if path is not None:
+            Path(path).write_text(page, encoding="utf-8")
+        return page
+
+    def to_pandas(self) -> Any:
+        """Messages of the step as a pandas DataFrame, a row a kind.
+
+        Raises:
+            MissingOptional: pandas is not installed.
+        """
+        return data_frame([row.to_json() for row in self.messages[0]])
+
+    def _repr_html_(self) -> str:
+        """Report for a notebook."""
+        return f"<pre>{escape(text_report(self))}</pre>"
+
+
 def simulate(  # noqa: PLR0913 - a plan, and five options
     plan: Plan | str | PathLike[str],
     *,
@@ -69,144 +88,19 @@ def simulate(  # noqa: PLR0913 - a plan, and five options
         ValueError: there is no such engine.
         DeadlockError: the schedule cannot run.
     """
-    if engine not in ENGINES:
-        raise ValueError(f"unknown engine '{engine}'; there are {', '.join(ENGINES)}")
-    if not isinstance(plan, Plan):
-        plan = Plan.load(plan)
-    plan = with_micro_batches(plan)
-    if plan.is_run:
-        from rehearsal.simulator.runs.simulate import simulate_run  # noqa: PLC0415 - SimPy
-
-        return simulate_run(plan, engine=engine, seed=seed, profile=profile)
-    stages = staged(plan, profile)
-    steady = None
-    # The longest path on a graph says which links are overbooked, and needs all spans.
-    needs_all = plan.cluster.has_graph and (is_expanded or engine == "analytical")
-    if is_folded and not needs_all:
-        steady = few_rounds(stages, lambda job: _run(job, engine), seed=seed)
-    if steady is not None:
-        long, rounds = long_step(stages, steady, lambda job: run(job, engine), seed)
-        return _result(long, rounds, engine, seed)
-    job = priced(in_order(stages), is_folded=is_folded, seed=seed)
-    return simulate_job(job, engine, seed, is_expanded=is_expanded)
-
-
-def simulate_job(
-    job: Job, engine: Engine, seed: int, *, is_expanded: bool = False
-) -> Result:
-    """Prediction of one step of a job; for the other arguments see `simulate`."""
-    step = (job, run(job, engine, is_expanded=is_expanded))
-    return _result(step, Rounds(step, step, 0), engine, seed)
-
-
-def _result(step: Ran, rounds: Rounds, engine: Engine, seed: int) -> Result:
-    """Prediction of a step, which is looked at no closer than its rounds.
-
-    Its time is known; the rest is worked out when somebody reads it.
-    """
-    job, spans = step
-    plan = job.plan
-    wait = reading_wait(plan, spans.step_time)
-    step_time = spans.step_time + wait
-    samples = plan.batch.global_
-    fullest = cache(lambda: step_peak(job) if rounds.rest else peak(job))
-    parts = cache(lambda: with_reading(_breakdown(rounds), wait))
-    interval = cache(lambda: step_interval(plan, job, parts))
-    known = {
-        "engine": engine,
-        "step_time_s": step_time,
-        "samples_per_s": samples / step_time,
-        "tokens_per_s": samples * job.model.tokens_per_sample / step_time,
-        "world_size": plan.world_size,
-        "job": job,
-        "timeline": spans,
-        "rounds": rounds,
-        "run": None,
-    }
-    made = cache(lambda: provenance(plan, job, seed))
-    if plan.has_files:
-        made()  # what they contain is part of it
-    return _Prediction.made(
-        known,
-        {
-            "status": lambda result: (
-                "completed"
-                if result.memory.total <= job.cluster.device.memory
-                else "out_of_memory"
-            ),
-            "mfu": lambda _: model_flop_utilization(job, step_time),
-            "hfu": lambda _: hardware_flop_utilization(job, step_time),
-            "memory": lambda _: fullest().parts,
-            "memory_peak_bytes": lambda result: result.memory.total,
-            "memory_rank": lambda _: fullest().rank,
-            "memory_when": lambda _: fullest().when,
-            "breakdown": lambda _: parts(),
-            "ledger": lambda _: _ledger(rounds, plan.parallelism.degrees),
-            "provenance": lambda _: made(),
-            "interval_s": lambda _: interval().around(step_time),
-            "interval_kind": lambda _: interval().kind,
-            "is_interval_measured": lambda _: interval().is_measured,
-        },
+    prediction = predict(
+        plan if isinstance(plan, Plan) else Plan.load(plan),
+        engine=engine,
+        seed=seed,
+        is_folded=is_folded,
+        is_expanded=is_expanded,
+        profile=profile,
+    )
+    # Fields are forwarded on first access, because most are computed lazily.
+    return Result.made(
+        {}, {name: partial(_field, prediction, name) for name in _FIELDS}
     )
 
 
-class _Prediction(Unread, Result):
-    """A result most of which is worked out when somebody first reads it."""
-
-    __slots__ = ("_unread",)
-
-
-def _breakdown(rounds: Rounds) -> Breakdown:
-    """Parts of a step: those of a short one, and of each further round."""
-    _, spans = rounds.one_more
-    parts, *others = breakdowns(spans, rounds.windows)
-    if not others:
-        return parts
-    further = values_of(others[0])
-    return Breakdown(
-        **{
-            name: part + (rounds.rest - 1) * further[name]
-            for name, part in values_of(parts).items()
-        }
-    )
-
-
-def _ledger(rounds: Rounds, degrees: Degrees) -> tuple[LedgerRow, ...]:
-    """Messages of a step, by pattern and axis."""
-    return ledger_rows(rounds.total(lambda job, _: calls_of(job.workload, degrees)))
-
-
-def run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
-    """Spans of a job under an engine; see `simulate`."""
-    return timeline(job, _run(job, engine, is_expanded=is_expanded).times)
-
-
-def _run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Run:
-    graph = job_graph(job)
-    if engine == "analytical":
-        times = longest_path(graph)
-    elif job.routed:
-        # Before messages share a network, it is sure that the step can end.
-        times = longest_path(replace(graph, pace=None))
-    else:
-        from rehearsal.simulator.engines.event import simulate_events  # noqa: PLC0415 - one of two
-
-        times = simulate_events(graph)
-    if min(times.end) < 0:
-        raise_deadlock(job.workload, times.end)
-    if engine == "event" and job.routed:
-        from rehearsal.simulator.contention import simulate_contended  # noqa: PLC0415 - NumPy
-
-        times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
-    return Run(job, graph, times)
-
-
-def provenance(plan: Plan, job: Job, seed: int) -> dict[str, str | int]:
-    """Versions, profile and seed with which the same prediction can be made again."""
-    return {
-        "rehearsal": VERSION,
-        "python": sys.version.split()[0],
-        "plan_sha256": plan.content_hash,
-        "profile": job.profile.name,
-        "seed": seed,
-    }
+def _field(prediction: Prediction, name: str, _: Result) -> Any:
+    return getattr(prediction, name)

@@ -20,9 +20,10 @@ A `PlanError` carries every `Fault` that was found, so that a file is mended in 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.records import dataclass, override
+from typing_extensions import override
 
 
 class RehearsalError(Exception):

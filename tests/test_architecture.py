@@ -17,16 +17,15 @@ LATER = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 # Heavy things, and the only modules that may load them, wherever in the file.
 HEAVY = {
     "torch": "calibration",
-    "simpy": "simulator/engines simulator/runs calibration",
+    "simpy": "simulator/engines simulator/prediction/runs calibration",
     "networkx": "topologies",
-    "matplotlib": "simulator/plot simulator/scaling simulator/learning"
-    " simulator/comparing simulator/search simulator/results",
+    "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py",
     "pandas": "",
-    "joblib": "simulator/sweeping",
+    "joblib": "simulator/prediction/sweeping",
     "click": "simulator/cli",
-    "pydantic": "simulator/plan.py simulator/collective_benchmark/plan.py"
-    " simulator/similarity_search/plan.py"
-    " simulator/plans simulator/schema.py",
+    "pydantic": "simulator/planning simulator/cli/schema.py"
+    " simulator/prediction/collective_benchmark/plan.py"
+    " simulator/prediction/similarity_search/plan.py",
 }
 
 
@@ -141,7 +140,9 @@ def test_drawing_is_not_loaded_before_something_is_drawn():
         for path in files_of("simulator")
     }
     drawing = {name for name, modules in loads.items() if "matplotlib" in modules}
-    drawing.add("simulator.plot")  # its modules draw, and importing one imports it
+    drawing.add(
+        "simulator.output.plot"
+    )  # its modules draw, and importing one imports it
     for name in set(loads) - drawing:
         assert not loads[name] & drawing, f"{name} loads {loads[name] & drawing}"
 
@@ -162,7 +163,7 @@ def test_calibration_is_loaded_by_name_when_it_is_asked_for():
 def test_every_import_is_declared():
     """What is imported is ours, python's, or in pyproject.toml."""
     project = read(ROOT / "pyproject.toml").replace("-", "_")
-    known = OURS | set(sys.stdlib_module_names) | {"old_names", "records"}
+    known = OURS | set(sys.stdlib_module_names) | {"old_names"}
     known |= {"typing_extensions", "pydantic_core"}
     for package in sorted(OURS):
         for path in files_of(package):

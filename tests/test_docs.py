@@ -13,9 +13,9 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.plans.graph_defaults import MAX_CABLES, MAX_HOSTS
-from rehearsal.simulator.plans.tables import value_types
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.planning.graph_defaults import MAX_CABLES, MAX_HOSTS
+from rehearsal.simulator.planning.tables import value_types
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"

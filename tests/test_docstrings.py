@@ -9,18 +9,22 @@ from typing import get_type_hints
 
 import pytest
 
-import rehearsal.simulator.costs
+import rehearsal.simulator.cost_models.formulas
 from rehearsal.topologies.units import Bytes, Seconds
 
 PARTS = ("Assumes", "Source")
 
 
 def cost_modules():
-    """Modules of simulator/costs, but for the bindings of NumPy."""
-    names = [m.name for m in pkgutil.iter_modules(rehearsal.simulator.costs.__path__)]
+    """Modules of simulator/cost_models/formulas, but for the bindings of NumPy."""
+    names = [
+        m.name
+        for m in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
+    ]
     names.remove("elementwise")
     return [
-        importlib.import_module(f"rehearsal.simulator.costs.{name}") for name in names
+        importlib.import_module(f"rehearsal.simulator.cost_models.formulas.{name}")
+        for name in names
     ]
 
 
@@ -87,11 +91,11 @@ def test_examples_in_formulas_run(module):
 
 # Elsewhere the examples are few, but they run as well.
 OTHERS = [
-    "rehearsal.simulator.reporting.columns",
-    "rehearsal.simulator.plans.text.dumping",
-    "rehearsal.simulator.plans.rules.splits",
-    "rehearsal.simulator.plans.text.synonyms",
-    "rehearsal.simulator.reporting.messages",
+    "rehearsal.simulator.output.reporting.columns",
+    "rehearsal.simulator.planning.text.dumping",
+    "rehearsal.simulator.planning.rules.splits",
+    "rehearsal.simulator.planning.text.synonyms",
+    "rehearsal.simulator.output.reporting.messages",
     "rehearsal.topologies.units",
 ]
 

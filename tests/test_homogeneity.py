@@ -18,21 +18,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import rehearsal.simulator.costs
+import rehearsal.simulator.cost_models.formulas
 from rehearsal.simulator.pricing import price
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Seconds
 from tests.laws.small_plans import rescaled, unit_of
 
 # Bindings of NumPy, without a unit of their own.
-ELEMENTWISE = "rehearsal.simulator.costs.elementwise"
+ELEMENTWISE = "rehearsal.simulator.cost_models.formulas.elementwise"
 
 
 def cost_functions():
-    """Every public function of simulator/costs."""
-    package = rehearsal.simulator.costs
+    """Every public function of simulator/cost_models/formulas."""
+    package = rehearsal.simulator.cost_models.formulas
     names = [
         m.name
-        for m in pkgutil.iter_modules(package.__path__, "rehearsal.simulator.costs.")
+        for m in pkgutil.iter_modules(
+            package.__path__, "rehearsal.simulator.cost_models.formulas."
+        )
     ]
     modules = [importlib.import_module(name) for name in names if name != ELEMENTWISE]
     return [

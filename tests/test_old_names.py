@@ -34,7 +34,7 @@ assert Plan is rehearsal.Plan is simulator.Plan
 assert simulator.__all__ == rehearsal.__all__
 assert all(globals()[name] is getattr(rehearsal, name) for name in rehearsal.__all__)
 from simulator.reporting import report
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.report import text_report
 assert report.text_report is text_report
 """
     python("-c", program)

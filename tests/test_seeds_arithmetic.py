@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.rounds import Round
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.costs.messages import transfer_time
-from rehearsal.simulator.network import Traffic
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.formulas.messages import transfer_time
+from rehearsal.simulator.engines.network import Traffic
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring

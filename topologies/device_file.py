@@ -13,9 +13,8 @@ import difflib
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.device_table import FORMATS, parse_device
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile_file import LARGEST, profile_names, tables_of

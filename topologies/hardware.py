@@ -8,8 +8,8 @@ data sheet, and replaces the generic one for the device it was measured on.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,

@@ -9,9 +9,9 @@ interpolated is how much longer a kernel took than its roofline.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,

@@ -14,10 +14,11 @@ Limits: which adapter a message leaves by does not depend on where it goes.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.records import dataclass, field
 from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, sums
 from rehearsal.topologies.graphs.figures import Figures, figures
 from rehearsal.topologies.graphs.network import GraphError, wired

@@ -9,8 +9,8 @@ writes it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
-from rehearsal.records import dataclass, field, replace
 from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

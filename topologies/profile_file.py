@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
-from rehearsal.records import replace
 from rehearsal.topologies.kernels import parse_kernels
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
 from rehearsal.topologies.profile_keys import FORMAT, unknown_keys

@@ -9,9 +9,8 @@ from __future__ import annotations
 import tomllib
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import format_quantity, parse_quantity
 
 _ROOT = Path(__file__).with_name("catalogue")

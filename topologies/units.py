@@ -13,9 +13,7 @@ import math
 import re
 from collections.abc import Iterator
 from decimal import Context, Decimal
-from typing import Annotated
-
-from rehearsal.records import NamedTuple
+from typing import Annotated, NamedTuple
 
 Seconds = Annotated[float, "s"]
 Bytes = Annotated[float, "B"]

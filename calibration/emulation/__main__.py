@@ -12,6 +12,7 @@ import argparse
 import sys
 from itertools import permutations
 from random import Random
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.exchange import Flow, exchange
@@ -23,7 +24,6 @@ from rehearsal.calibration.emulation.prediction import (
 )
 from rehearsal.calibration.emulation.shape import Shape
 from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.families import build
 from rehearsal.topologies.graphs.wiring import Wiring

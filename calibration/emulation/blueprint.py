@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import permutations
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.shape import Shape, Shaped
 from rehearsal.calibration.emulation.shape import lines as shaping
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.wiring import Wiring
 

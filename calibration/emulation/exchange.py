@@ -10,11 +10,10 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Seconds
 
 _AGENT = Path(__file__).with_name("agent.py")

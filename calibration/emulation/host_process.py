@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rehearsal.records import override
+from typing_extensions import override
 
 
 class Inside(subprocess.Popen[Any]):

@@ -10,10 +10,10 @@ import os
 import shutil
 import subprocess
 from functools import cache
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.errors import EmulationUnavailable
 from rehearsal.calibration.emulation.shape import Queueing
-from rehearsal.records import NamedTuple
 
 COMMANDS = {
     "unshare": "util-linux",

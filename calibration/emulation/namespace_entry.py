@@ -10,8 +10,7 @@ import ctypes
 import os
 import signal
 from pathlib import Path
-
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
 
 # Numbers of linux/sched.h and linux/prctl.h.
 _USERS = 0x10000000  # CLONE_NEWUSER

@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Lock
 from typing import Any, Self
@@ -32,7 +33,6 @@ from rehearsal.calibration.emulation.host_process import Inside
 from rehearsal.calibration.emulation.machine import NAMESPACES, command, require
 from rehearsal.calibration.emulation.namespace_entry import Entrance
 from rehearsal.calibration.emulation.shape import Shape
-from rehearsal.records import replace
 from rehearsal.topologies.graphs.arrays import Integers
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Seconds

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import median
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.shape import Shape
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.clock import Clock
-from rehearsal.simulator.network.fluid import FluidNetwork
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.topologies.graphs.direct import ring
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds

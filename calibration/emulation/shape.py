@@ -12,9 +12,8 @@ it gets, first come, first served.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, number_in
 
 Queueing = Literal["fair", "first-come"]

@@ -14,7 +14,7 @@ import sys
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy.optimize import least_squares
@@ -22,9 +22,8 @@ from scipy.optimize import least_squares
 from rehearsal.calibration.fitting.kernels import Timed, read_kernels
 from rehearsal.calibration.fitting.repricing import Numbers
 from rehearsal.calibration.scoring.kernels import LIBRARIES
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.convolutions.choice import fastest
-from rehearsal.simulator.convolutions.rates import Rates, Shared
+from rehearsal.simulator.cost_models.convolutions.choice import fastest
+from rehearsal.simulator.cost_models.convolutions.rates import Rates, Shared
 from rehearsal.simulator.pricing.kernels import Achieved
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.units import FlopPerSecond

@@ -7,15 +7,15 @@ a value, or `same` as another. Each says why.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.fitting.repricing import unit_of
 from rehearsal.calibration.score_files.reading import FaultList
-from rehearsal.records import dataclass, field
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plans.text.hints import choices
-from rehearsal.simulator.plans.text.reading import read_mapping
+from rehearsal.simulator.planning.text.hints import choices
+from rehearsal.simulator.planning.text.reading import read_mapping
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import (
     LINK_UNITS,

@@ -23,8 +23,9 @@ import csv
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,10 +37,9 @@ from rehearsal.calibration.scoring.kernels import kernels as convolutions
 from rehearsal.calibration.scoring.statistics import Errors, summarize
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share, Work, matrix_work
-from rehearsal.records import NamedTuple, dataclass, replace
 from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.mesh import Degrees
 from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import device, link
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile

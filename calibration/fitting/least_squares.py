@@ -6,6 +6,7 @@ The residual of a row is log(predicted / measured); see `profile.py` for why.
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 import numpy as np
 from scipy.optimize import OptimizeResult, least_squares
@@ -13,7 +14,6 @@ from scipy.optimize import OptimizeResult, least_squares
 from rehearsal.calibration.fitting.declaration import Declaration
 from rehearsal.calibration.fitting.repricing import Numbers, with_constants
 from rehearsal.calibration.fitting.rows import Chosen, Rows
-from rehearsal.records import dataclass
 
 _STEP = 1e-4  # of a log, for derivatives
 _MARGIN = 0.0002  # of a log: the solver wants to begin inside the bounds

@@ -16,6 +16,7 @@ import sys
 import tomllib
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -25,10 +26,11 @@ from scipy.optimize import least_squares
 
 from rehearsal.calibration.score_files.files import read_score_file
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.records import dataclass
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
-from rehearsal.simulator.plans.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import (
     LINK_OPTIONS,

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -34,7 +35,6 @@ from rehearsal.calibration.fitting.repricing import Numbers
 from rehearsal.calibration.fitting.rows import Chosen, Rows, folds, lowered_rows
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.calibration.scoring.conformal import interval
-from rehearsal.records import dataclass
 from rehearsal.topologies.units import Ratio
 
 _AT_BOUND = 0.002  # of a log: a constant so near a bound is said to be at it

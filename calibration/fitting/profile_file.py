@@ -17,7 +17,7 @@ from rehearsal.calibration.fitting.declaration import Declaration, declared_name
 from rehearsal.calibration.fitting.profile import Fit, fit_named
 from rehearsal.calibration.fitting.repricing import unit_of
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.plans.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
 from rehearsal.topologies.profile_file import PROFILES, parse_profile
 from rehearsal.topologies.units import format_quantity
 

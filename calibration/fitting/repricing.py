@@ -9,23 +9,29 @@ once each.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from typing_extensions import override
 
 from rehearsal.models.work import Work
-from rehearsal.records import dataclass, field, override, replace
 from rehearsal.simulator.engines.graph import Graph, build_graph, make_pace
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.engines.order import order_of
-from rehearsal.simulator.job import Job, arrange, job_graph, make_pricer, priced
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import (
+    Job,
+    arrange,
+    job_graph,
+    make_pricer,
+    priced,
+)
+from rehearsal.simulator.prediction.step.steady import Run, few_rounds
 from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.steady import Run, few_rounds
-from rehearsal.simulator.workload import Body
+from rehearsal.simulator.primitives.workload import Body
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import LINK_UNITS, UNITS
 from rehearsal.topologies.units import FlopPerSecond, Ratio, Seconds
@@ -88,7 +94,7 @@ class Structure:
     """A lowered plan without prices.
 
     Of many equal rounds of micro-batches, two short steps stand for all, as in
-    `rehearsal.simulator.steady`.
+    `rehearsal.simulator.prediction.step.steady`.
 
     Fields:
         courses: the step, or one with few rounds and one with a round more.

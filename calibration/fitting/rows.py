@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import compress
 
 import numpy as np
@@ -17,10 +18,9 @@ from rehearsal.calibration.fitting.repricing import (
 )
 from rehearsal.calibration.score_files.records import Row, ScoreFile
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.records import dataclass
 from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.job import plan_profile
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import plan_profile
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import rebased
 from rehearsal.topologies.units import Seconds

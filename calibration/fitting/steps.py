@@ -11,6 +11,7 @@ Limits: a handful of rows decide; `left_out` says how far each of them does.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,6 @@ from scipy.optimize import least_squares
 from rehearsal.calibration.fitting.repricing import Numbers
 from rehearsal.calibration.fitting.rows import Chosen, Rows, lowered_rows
 from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.records import replace
 from rehearsal.topologies.profile import Profile
 
 _PUBLISHED = Path(__file__).parents[1] / "published"

@@ -16,7 +16,7 @@ from rehearsal.calibration.machine.clock import Clock
 from rehearsal.calibration.machine.shapes import GRIDS
 from rehearsal.calibration.machine.sweep import Sweep
 from rehearsal.calibration.measuring_conditions import quieten
-from rehearsal.simulator.child_process import deaf_children, run_as_child
+from rehearsal.simulator.process.child_process import deaf_children, run_as_child
 from rehearsal.topologies.units import Count, Seconds
 
 _PATIENCE: Seconds = 60.0  # for torch to be loaded

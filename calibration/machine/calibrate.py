@@ -17,7 +17,7 @@ from rehearsal.calibration.machine.shapes import GRIDS
 from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
 from rehearsal.calibration.measuring_conditions import conditions, quieten
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.writing import Draft
+from rehearsal.simulator.process.writing import Draft
 from rehearsal.topologies.units import Count, Seconds
 
 

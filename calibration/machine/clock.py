@@ -16,10 +16,10 @@ import statistics
 import time
 from collections.abc import Callable, Sequence
 from functools import cache
+from typing import NamedTuple
 
 import torch
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Ratio, Seconds
 
 Function = Callable[[], object]

@@ -11,7 +11,7 @@ import multiprocessing
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -19,9 +19,8 @@ import torch.distributed as dist
 
 from rehearsal.calibration.fitting.links import LinkProblem, fit_links
 from rehearsal.calibration.machine.sweep import Say
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.child_process import deaf_children, run_as_child
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.process.child_process import deaf_children, run_as_child
 from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
 
 SIZES = tuple(

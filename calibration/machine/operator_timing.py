@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Iterator, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +14,6 @@ from rehearsal.calibration.machine.clock import Clock, Function, Timing
 from rehearsal.calibration.machine.replay import Replay, tensors
 from rehearsal.models.operators import Convolution, Linear
 from rehearsal.models.work import Share, Work
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.pricing.measured_kernels import dims_of, measured_time
 from rehearsal.topologies.kernels import KernelTable, Point
 from rehearsal.topologies.units import Ratio, Seconds

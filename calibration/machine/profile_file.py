@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from rehearsal.calibration.machine.sweep import Sweep
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plans.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
 from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.profile_keys import FORMAT
 from rehearsal.topologies.units import Bytes, format_quantity, parse_quantity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +15,6 @@ from rehearsal.calibration.modules.layer import LayerModule
 from rehearsal.models.functions import Loss
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise, Operator
-from rehearsal.records import NamedTuple
 
 
 class Replay(NamedTuple):

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.models.operators import Convolution, Linear
-from rehearsal.records import NamedTuple
 
 Case = tuple[Mapping[str, Any], tuple[int, ...]]
 """A plan's `[model]`, and the samples of the batches."""

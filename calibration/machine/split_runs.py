@@ -18,8 +18,8 @@ from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.calibration.torch_engine.task import assign, ledger_of
 from rehearsal.calibration.torch_engine.training import train
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.units import Seconds, format_quantity
 
 _MODEL = {

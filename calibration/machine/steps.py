@@ -7,14 +7,13 @@ import math
 import statistics
 import time
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
 
 from rehearsal.calibration.modules import build, example_batch, loss
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 FORMATS = {

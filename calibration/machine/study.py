@@ -15,20 +15,20 @@ import statistics
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.machine.clock import Clock
 from rehearsal.calibration.machine.steps import Step, measured_step
 from rehearsal.calibration.machine.studied_networks import STUDIES
 from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
 from rehearsal.calibration.measuring_conditions import conditions, quieten
-from rehearsal.records import NamedTuple, replace
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.text.dumping import to_toml
-from rehearsal.simulator.writing import whole_file
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.dumping import to_toml
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 _ROUNDS = 1  # of operators and steps, in turn; the mean counts

@@ -8,6 +8,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -23,7 +24,6 @@ from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.catalogue import build as build_model
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Convolution, Linear, Lstm
-from rehearsal.records import dataclass, field
 from rehearsal.topologies.kernels import KernelTable, Point
 from rehearsal.topologies.units import Ratio, Seconds
 

@@ -6,6 +6,7 @@ import math
 import statistics
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,9 @@ import torch
 from rehearsal.calibration.machine.steps import Mode, measured_step
 from rehearsal.calibration.machine.studied_networks import STUDIES
 from rehearsal.calibration.machine.study import named, plan_of
-from rehearsal.records import replace
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_quantity
 

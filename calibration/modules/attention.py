@@ -9,13 +9,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from typing_extensions import override
 
 from rehearsal.calibration.modules.products import places_of
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.functions import HeadGains, HeadNorm, Heads, LatentHeads
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.records import override
 
 ROTARY_BASE = 10_000.0
 """Of the angles by which positions rotate: Su et al., arXiv:2104.09864 (memory)."""

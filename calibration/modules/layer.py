@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
+from typing_extensions import override
 
 from rehearsal.calibration.modules.table import Recipe, module_of
 from rehearsal.models.functions import Loss
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Elementwise, Operator
 from rehearsal.models.wiring import FIRST_TOKEN, INPUT, LAST_TOKEN, PREVIOUS, carried
-from rehearsal.records import NamedTuple, override
 
 Values = dict[str, Any]
 """What operators put out, by their names: tensors, or tuples of them."""

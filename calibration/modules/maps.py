@@ -5,11 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from typing_extensions import override
 
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.functions import Contrast, Normalisation, Pool
 from rehearsal.models.operators import Convolution, LocallyConnected, Lstm
-from rehearsal.records import override
 
 _EPSILON = 1e-5  # keeps roots and quotients of zeros finite
 

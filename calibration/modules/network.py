@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from rehearsal.calibration.modules.attention import HeadLayout, LatentLayout
 from rehearsal.calibration.modules.initial import initialise
@@ -16,7 +17,6 @@ from rehearsal.calibration.modules.products import Matrix, Table
 from rehearsal.calibration.modules.table import Recipe, Uncovered
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.model import Model
-from rehearsal.records import override
 
 
 class Network(nn.Module):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from typing_extensions import override
 
 from rehearsal.calibration.modules.products import Routes
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.functions import Activation, Normalisation, Routing
 from rehearsal.models.mixture import TokenExchange
-from rehearsal.records import override
 
 _LEAK = 0.01  # slope below zero, torch's default
 

@@ -7,14 +7,15 @@ splits these, and carries its row of the layer table as `operator`.
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from typing_extensions import override
 
 from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.operators import BatchedProduct, Embedding, EmbeddingBag, Linear
-from rehearsal.records import NamedTuple, override
 
 
 class Matrix(nn.Linear):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 
@@ -12,7 +12,6 @@ from rehearsal.calibration.modules.tensor_options import TensorOptions
 from rehearsal.models import functions, mixture, operators
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.softmax import MaskedSoftmax
-from rehearsal.records import NamedTuple
 
 
 class Uncovered(ValueError):  # noqa: N818 - the builder covers no such model

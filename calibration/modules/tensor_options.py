@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import torch
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
+import torch
 
 
 class TensorOptions(NamedTuple):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,15 +22,14 @@ from rehearsal.calibration.fitting.links import (
     table_lines,
 )
 from rehearsal.calibration.nccl_tests.log import Log, Row, read_log
-from rehearsal.records import replace
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.importing.machine import usual_machine
-from rehearsal.simulator.plans.text.dumping import toml_value
-from rehearsal.simulator.plans.text.files import read_text
-from rehearsal.simulator.plans.text.overrides import parse_override
+from rehearsal.simulator.interop.importing.machine import usual_machine
+from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.text.files import read_text
+from rehearsal.simulator.planning.text.overrides import parse_override
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.pricing.link_fits import link_fit
-from rehearsal.simulator.writing import whole_file
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.profile_file import (
     LINK_OPTIONS,

@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 
-from rehearsal.records import dataclass, replace
-from rehearsal.simulator.collective_benchmark.result import bus_factor
-from rehearsal.simulator.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.simulator.prediction.collective_benchmark.result import bus_factor
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, parse_quantity
 
 _TYPES = r"u?int(?:8|32|64)|half|float|double|bfloat16|fp8_\w+|f8\w+|float8\w*"

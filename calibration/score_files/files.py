@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from rehearsal.calibration.score_files.reading import FaultList, Reading
@@ -42,13 +43,12 @@ from rehearsal.calibration.score_files.row_entries import entry_rows
 from rehearsal.calibration.score_files.row_table import table_rows
 from rehearsal.calibration.score_files.tables import Table, read_table
 from rehearsal.calibration.score_files.values import is_whole, positive
-from rehearsal.records import replace
 from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.plans.tables.value_types import shown
-from rehearsal.simulator.plans.text.file_references import anchored
-from rehearsal.simulator.plans.text.hints import choices
-from rehearsal.simulator.plans.text.positions import KeyPath
-from rehearsal.simulator.plans.text.reading import read_mapping
+from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.file_references import anchored
+from rehearsal.simulator.planning.text.hints import choices
+from rehearsal.simulator.planning.text.positions import KeyPath
+from rehearsal.simulator.planning.text.reading import read_mapping
 
 _TOP = (
     *("meta", "plan", "row", "table", "columns", "derived", "fit_every", "fit_rows"),

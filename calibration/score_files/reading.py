@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from rehearsal.calibration.score_files.records import QUANTITIES
-from rehearsal.records import dataclass, field
 from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.plans.tables.index import plan_keys
-from rehearsal.simulator.plans.tables.value_types import shown
-from rehearsal.simulator.plans.text.hints import choices
-from rehearsal.simulator.plans.text.positions import KeyPath, finder
+from rehearsal.simulator.planning.tables.index import plan_keys
+from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.hints import choices
+from rehearsal.simulator.planning.text.positions import KeyPath, finder
 
 
 @dataclass(slots=True)

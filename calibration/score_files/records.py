@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
-
-from rehearsal.records import dataclass
 
 QUANTITIES: dict[str, str] = {
     "step_time_s": "s",

@@ -9,9 +9,9 @@ from typing import Any
 from rehearsal.calibration.score_files.reading import Reading
 from rehearsal.calibration.score_files.records import QUANTITIES, Row
 from rehearsal.calibration.score_files.values import positive
-from rehearsal.simulator.plans.tables.value_types import shown
-from rehearsal.simulator.plans.text.hints import choices, nearest
-from rehearsal.simulator.plans.text.positions import KeyPath
+from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.hints import choices, nearest
+from rehearsal.simulator.planning.text.positions import KeyPath
 
 _KEYS = ("id", "set", "measured", "fit", "relative_to")
 _HEADING = re.compile(r"^[ \t]*\[\[[ \t]*row[ \t]*\]\]", re.MULTILINE)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.score_files.reading import Reading
 from rehearsal.calibration.score_files.records import QUANTITIES, Row
@@ -14,11 +15,10 @@ from rehearsal.calibration.score_files.values import (
     is_whole,
     positive,
 )
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.plans.tables.value_types import shown
-from rehearsal.simulator.plans.text.hints import choices
-from rehearsal.simulator.plans.text.overrides import parse_value
-from rehearsal.simulator.plans.text.positions import KeyPath
+from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.hints import choices
+from rehearsal.simulator.planning.text.overrides import parse_value
+from rehearsal.simulator.planning.text.positions import KeyPath
 from rehearsal.topologies.names import meant
 
 

@@ -6,9 +6,9 @@ import csv
 import io
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
-from rehearsal.records import dataclass
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.topologies.text_files import decoded, read_bytes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rehearsal.simulator.plans.tables.value_types import shown
+from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.topologies.units import UnitError, parse_quantity
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from rehearsal.calibration.score_files.records import QUANTITIES
 from rehearsal.calibration.scoring.statistics import Errors
-from rehearsal.simulator.reporting.columns import aligned
+from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.topologies.units import format_memory, format_quantity
 
 if TYPE_CHECKING:

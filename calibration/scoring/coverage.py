@@ -6,14 +6,13 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.calibration.score_files.records import ScoreFile
 from rehearsal.calibration.scoring.conformal import interval, left_out
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.intervals.kinds import WORDS, Kind
-from rehearsal.simulator.intervals.published import Interval, published
-from rehearsal.simulator.reporting.columns import aligned
+from rehearsal.simulator.output.reporting.columns import aligned
+from rehearsal.simulator.prediction.intervals.kinds import WORDS, Kind
+from rehearsal.simulator.prediction.intervals.published import Interval, published
 from rehearsal.topologies.units import Ratio
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
     python -m rehearsal.calibration.scoring.intervals
 
-writes `simulator/intervals/published.json` in three minutes of processor time, and
+writes `prediction/intervals/published.json` in three minutes of processor time, and
 prints the table of `docs/accuracy.md`. It is to be run again when predictions have
 changed; `python -m tests.plans` then writes the reports that show intervals.
 
@@ -30,8 +30,9 @@ from rehearsal.calibration.scoring.predictions import predict
 from rehearsal.calibration.scoring.score import row_plan
 from rehearsal.calibration.scoring.scores import Comparison, is_timed
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.intervals.kinds import (
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.intervals.kinds import (
     WORDS,
     Kind,
     collective_kind,
@@ -39,10 +40,14 @@ from rehearsal.simulator.intervals.kinds import (
     kind_of,
     network_of,
 )
-from rehearsal.simulator.intervals.published import FILE, FORMAT, published, widening
-from rehearsal.simulator.job import plan_profile
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.progress import Progress
+from rehearsal.simulator.prediction.intervals.published import (
+    FILE,
+    FORMAT,
+    published,
+    widening,
+)
+from rehearsal.simulator.prediction.step.job import plan_profile
+from rehearsal.simulator.process.progress import Progress
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 

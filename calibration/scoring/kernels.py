@@ -14,13 +14,13 @@ import csv
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from rehearsal.calibration.scoring.statistics import Errors, summarize
 from rehearsal.models.operators import Convolution
 from rehearsal.models.work import Direction, Share, Work
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.convolutions.choice import BEFORE_5_1, fastest
-from rehearsal.simulator.convolutions.rates import Rates
+from rehearsal.simulator.cost_models.convolutions.choice import BEFORE_5_1, fastest
+from rehearsal.simulator.cost_models.convolutions.rates import Rates
 from rehearsal.simulator.pricing.kernels import Achieved
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.profile_file import load_profile

@@ -6,24 +6,27 @@ The analytical engine is asked for the step time alone. That is the step time of
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.calibration.score_files.records import QUANTITIES
-from rehearsal.records import dataclass
-from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
-from rehearsal.simulator.intervals.published import Interval, step_interval
-from rehearsal.simulator.job import ScheduledPlan, staged
-from rehearsal.simulator.memory.peak import step_peak
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.reading import reading_wait
-from rehearsal.simulator.results.result import Engine, Result
-from rehearsal.simulator.results.utilization import (
+from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
+from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
+from rehearsal.simulator.prediction.memory.peak import step_peak
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.results.reading import reading_wait
+from rehearsal.simulator.prediction.results.utilization import (
     hardware_flop,
     model_flop,
     model_flop_utilization,
     peak_flop_rate,
 )
-from rehearsal.simulator.steady import analytical_step_time
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, staged
+from rehearsal.simulator.prediction.step.steady import analytical_step_time
 from rehearsal.topologies.units import Bytes, Count, Flop, Ratio, Seconds
 
 

@@ -36,13 +36,16 @@ from rehearsal.calibration.scoring.scores import (
     ScoreReport,
 )
 from rehearsal.calibration.scoring.statistics import constant_mfu, summarize
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan, is_collective
-from rehearsal.simulator.collector import collector_paused
 from rehearsal.simulator.errors import Fault, PlanError, RehearsalError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.text.positions import finder, key_path
-from rehearsal.simulator.progress import Progress
-from rehearsal.simulator.results.result import Engine
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.positions import finder, key_path
+from rehearsal.simulator.prediction.collective_benchmark.plan import (
+    CollectivePlan,
+    is_collective,
+)
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.simulator.process.progress import Progress
 
 _Plan = Plan | CollectivePlan
 _Predicted = Prediction | CollectivePrediction | str

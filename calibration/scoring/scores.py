@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from rehearsal.calibration.score_files.records import (
@@ -22,10 +23,9 @@ from rehearsal.calibration.scoring.coverage import (
 )
 from rehearsal.calibration.scoring.predictions import CollectivePrediction, Prediction
 from rehearsal.calibration.scoring.statistics import Errors, summarize
-from rehearsal.records import dataclass
-from rehearsal.simulator.intervals.kinds import Kind
-from rehearsal.simulator.intervals.published import Interval
-from rehearsal.simulator.results.result import Engine
+from rehearsal.simulator.prediction.intervals.kinds import Kind
+from rehearsal.simulator.prediction.intervals.published import Interval
+from rehearsal.simulator.prediction.results.prediction import Engine
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median
 
 import numpy as np
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.units import Ratio, Seconds
 
 

@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from rehearsal.records import dataclass
-from rehearsal.simulator.costs.similarity import ENTRIES
+from rehearsal.simulator.cost_models.formulas.similarity import ENTRIES
 from rehearsal.simulator.errors import Fault, MissingOptional, PlanError
-from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.similarity_search.result import SearchResult, predict_search
+from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.simulator.prediction.similarity_search.result import (
+    SearchResult,
+    predict_search,
+)
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 MAX_VECTORS = 10_000_000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.calibration.similarity_search.running import MeasuredSearch
-from rehearsal.simulator.reporting.columns import aligned
+from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.topologies.units import format_quantity
 
 

@@ -21,6 +21,7 @@ import argparse
 import sys
 import tomllib
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from threading import Lock
 from types import ModuleType
@@ -45,7 +46,6 @@ from rehearsal.calibration.studies.rows import (
     recorded,
 )
 from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.records import replace
 from rehearsal.simulator.errors import RehearsalError
 
 _LINKS = "gloo-emulated"

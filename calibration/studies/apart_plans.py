@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate, islice, zip_longest
 from math import sqrt
 from os import getloadavg
@@ -30,11 +31,10 @@ from rehearsal.calibration.studies.rows import (
     error_tables,
 )
 from rehearsal.calibration.torch_engine.running import Options, as_run, run
-from rehearsal.records import replace
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import LedgerRow
-from rehearsal.simulator.runs.exchanged import left_to_chance, period_of
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.exchanged import left_to_chance, period_of
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NAME = "emulated-apart-plans"

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.studies import results
 from rehearsal.calibration.torch_engine.timed.running import shape_at
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.direct import ring
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Count, Ratio, Seconds, parse_quantity

@@ -19,7 +19,7 @@ from math import inf
 from os import getloadavg
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -30,15 +30,14 @@ from rehearsal.calibration.studies.real_curves import Point, real_curve
 from rehearsal.calibration.torch_engine.apart.plans import as_processes
 from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.running import Options, as_run, world_of
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.learning.batches import Batches
-from rehearsal.simulator.learning.curve import Curve
-from rehearsal.simulator.learning.learn import recorded
-from rehearsal.simulator.learning.problems.digits import read_digits
-from rehearsal.simulator.learning.replay import replay
-from rehearsal.simulator.learning.schemes.table import ALGORITHMS
-from rehearsal.simulator.learning.task import Hyperparameters, Task
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.simulator.analyses.learning.curve import Curve
+from rehearsal.simulator.analyses.learning.learn import recorded
+from rehearsal.simulator.analyses.learning.problems.digits import read_digits
+from rehearsal.simulator.analyses.learning.replay import replay
+from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS
+from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NAME = "loss-curves"

@@ -7,9 +7,9 @@ what that is, `python -m rehearsal.calibration.studies capacity` measures.
 from __future__ import annotations
 
 from random import Random
+from typing import NamedTuple
 
 from rehearsal.calibration.studies.rows import Keys
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,

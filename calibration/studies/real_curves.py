@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import cycle
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -25,15 +26,14 @@ from rehearsal.calibration.torch_engine.processes.rank import Member
 from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.task import Assignment, assign
 from rehearsal.calibration.torch_engine.training import choose_device, runner_of
-from rehearsal.records import NamedTuple, dataclass
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.learning.batches import Batches
-from rehearsal.simulator.learning.problems.digits import read_digits
-from rehearsal.simulator.learning.problems.problem import Problem
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import RELAXED
-from rehearsal.simulator.runs.exchanged import asks_servers, period_of
-from rehearsal.simulator.runs.own_steps import EVEN
+from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.simulator.analyses.learning.problems.digits import read_digits
+from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.prediction.runs.exchanged import asks_servers, period_of
+from rehearsal.simulator.prediction.runs.own_steps import EVEN
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.units import Count, Seconds
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from math import ceil, sqrt
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.studies.networks import (
     TOPOLOGIES,
@@ -20,7 +20,6 @@ from rehearsal.calibration.studies.networks import (
     times_sent,
 )
 from rehearsal.calibration.studies.rows import Drawn, Keys
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Count, Flop, Ratio, Seconds, parse_quantity
 
 PROFILE = "emulated-cpu.toml"

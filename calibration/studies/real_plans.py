@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import tomllib
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from random import Random
@@ -31,9 +32,8 @@ from rehearsal.calibration.studies.rows import (
 from rehearsal.calibration.studies.timed_plans import unshared
 from rehearsal.calibration.torch_engine.running import Options, as_run
 from rehearsal.calibration.torch_engine.validation import compare
-from rehearsal.records import replace
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.profile_file import PROFILES
 from rehearsal.topologies.units import Count, Seconds
 

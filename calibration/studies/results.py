@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.plans.text.dumping import toml_value
+from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.simulator.version import VERSION
-from rehearsal.simulator.writing import whole_file
 
 FOLDER = Path(__file__).parents[1] / "measured"
 FORMAT = 1  # of these files; earlier ones name none

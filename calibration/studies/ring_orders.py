@@ -10,14 +10,13 @@ puts several messages on every cable.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.studies import results
 from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import Job, prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import Job, prepare
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _RATE = "100 Mbit/s"

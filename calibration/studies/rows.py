@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import cycle
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.scoring.statistics import Errors, summarize
 from rehearsal.calibration.studies import results
-from rehearsal.records import NamedTuple, dataclass, field, replace
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.units import Count, Ratio, Seconds
 

@@ -9,6 +9,7 @@ top of the same ops on the same graph, each message or collective alone on it.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice
 from random import Random
 
@@ -26,10 +27,9 @@ from rehearsal.calibration.studies.rows import (
 from rehearsal.calibration.studies.timed_drawing import draw
 from rehearsal.calibration.torch_engine.timed.program import expected_bytes
 from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.records import replace
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import Job, prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import Job, prepare
 from rehearsal.topologies.units import Count, Seconds
 
 NAME = "emulated-plans"

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 import torch
 
@@ -27,8 +28,7 @@ from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.timed.running import shape_at
 from rehearsal.calibration.torch_engine.timed.task import common_moment
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.topologies.graphs.direct import ring
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_quantity

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -36,16 +37,18 @@ from rehearsal.calibration.torch_engine.splits.replicas import Copies, replicate
 from rehearsal.calibration.torch_engine.splits.whole_samples import keep_whole
 from rehearsal.calibration.torch_engine.task import TORCH_FORMATS, Assignment
 from rehearsal.models.model import Model
-from rehearsal.records import NamedTuple, dataclass
 from rehearsal.simulator.lowering.layers.early_stop import read_again, stops
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.lowering.replicas.state_owners import has_owners
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings, layers_by_neurons
-from rehearsal.simulator.plans.tables.index import ParallelismSection
-from rehearsal.simulator.schedules.table import SCHEDULES
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.planning.layer_settings import (
+    layer_settings,
+    layers_by_neurons,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.workload import Axis
 
 FORMATS: dict[str, torch.dtype] = {
     name: getattr(torch, kind) for name, kind in TORCH_FORMATS.items()

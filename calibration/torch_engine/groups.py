@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from itertools import product
 from typing import Literal
 
@@ -10,10 +11,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from rehearsal.records import dataclass, field
-from rehearsal.simulator.mesh import Degrees, members
-from rehearsal.simulator.plans.tables.index import ParallelismSection
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.primitives.mesh import Degrees, members
+from rehearsal.simulator.primitives.workload import Axis
 
 Place = Axis | Literal["copies"]
 """An axis; or the pairs of ranks with the same two stages, beside the pipeline."""

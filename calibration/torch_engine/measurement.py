@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from itertools import accumulate
 from statistics import harmonic_mean, median
-from typing import Any
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.apart.plans import devices_each
 from rehearsal.calibration.torch_engine.processes.failures import Death
 from rehearsal.calibration.torch_engine.task import Report, Spans, ledger_of
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import RELAXED
-from rehearsal.simulator.results.metrics import LedgerRow
-from rehearsal.simulator.runs.exchanged import period_of
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.exchanged import period_of
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 from torch import nn
+from typing_extensions import override
 
-from rehearsal.records import override
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 _RATE = 0.05  # of learning; small, so that a few steps of any small network are stable
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.calibration.torch_engine.validation import Comparison
-from rehearsal.simulator.reporting.trace import metadata_event, write_document
+from rehearsal.simulator.output.reporting.trace import metadata_event, write_document
 from rehearsal.topologies.units import Seconds, number_in
 
 _PREDICTED, _MEASURED = 1, 2

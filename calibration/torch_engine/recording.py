@@ -18,11 +18,11 @@ from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.errors import RunError
 from rehearsal.calibration.torch_engine.task import Calls
-from rehearsal.records import override
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes, Flop
 
 # What each call is, and which of its arguments is the message in NCCL's convention.

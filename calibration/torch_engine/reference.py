@@ -26,8 +26,8 @@ from rehearsal.calibration.torch_engine.splits.sample_slices import (
     samples_of,
 )
 from rehearsal.calibration.torch_engine.task import Assignment
-from rehearsal.simulator.plans.layer_settings import layers_by_neurons, portion_rule
-from rehearsal.simulator.plans.tables.value_types import DenseScheme
+from rehearsal.simulator.planning.layer_settings import layers_by_neurons, portion_rule
+from rehearsal.simulator.planning.tables.value_types import DenseScheme
 
 
 def reference(task: Assignment, member: Member) -> dict[str, Any]:

@@ -15,11 +15,14 @@ from rehearsal.models.wiring import FIRST_TOKEN, LAST_TOKEN
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings, layers_by_neurons
-from rehearsal.simulator.plans.tables.index import ParallelismSection
-from rehearsal.simulator.plans.tables.value_types import BY_OPERATORS, RELAXED
-from rehearsal.simulator.schedules.table import SCHEDULES
+from rehearsal.simulator.planning.layer_settings import (
+    layer_settings,
+    layers_by_neurons,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS, RELAXED
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 
 _BEYOND = "is simulated, but not run yet"
 

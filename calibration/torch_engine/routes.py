@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from rehearsal.models.functions import Routing
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Elementwise
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 def is_balanced(plan: Plan) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -37,13 +38,12 @@ from rehearsal.calibration.torch_engine.processes.torchrun import joined
 from rehearsal.calibration.torch_engine.processes.world import Limits, World
 from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.calibration.torch_engine.task import Device, Report, assign, num_steps
-from rehearsal.records import dataclass
-from rehearsal.simulator.job import Job, prepare
-from rehearsal.simulator.memory.micro_batch import with_micro_batches
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import RELAXED
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.runs.exchanged import asks_servers, period_of
+from rehearsal.simulator.prediction.step.job import Job, prepare
 from rehearsal.simulator.pricing.servers import server_nodes
-from rehearsal.simulator.runs.exchanged import asks_servers, period_of
 from rehearsal.topologies.units import Seconds
 
 Network = Literal["host", "emulated"]
@@ -89,7 +89,7 @@ def as_run(plan: Plan) -> Plan:
     return plan.replace({_FRAMEWORK: "torch"})
 
 
-def run(plan: Plan, options: Options = Options()) -> Measured:  # noqa: B008 - frozen
+def run(plan: Plan, options: Options = Options()) -> Measured:
     """Run a plan and return what was measured.
 
     Raises:

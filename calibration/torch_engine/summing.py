@@ -13,8 +13,8 @@ from rehearsal.calibration.torch_engine.splits.gradient_transport import (
 from rehearsal.calibration.torch_engine.splits.replicas import Copies
 from rehearsal.calibration.torch_engine.splits.step_end import sum_copies, sum_gradients
 from rehearsal.simulator.lowering.replicas.state_owners import has_owners
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.table import SCHEDULES
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 
 
 def has_parts(plan: Plan) -> bool:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from fractions import Fraction
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from rehearsal.calibration.torch_engine.apart.checkpoint import Checkpoint
 from rehearsal.calibration.torch_engine.data.choosing import Samples
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.job import Job
-from rehearsal.simulator.mapping.traffic_builder import Arrangement
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import LedgerRow
-from rehearsal.simulator.schedules.actions import Schedule
-from rehearsal.simulator.workload import Axis, Pattern
+from rehearsal.simulator.engines.mapping.traffic_builder import Arrangement
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import Axis, Pattern
 from rehearsal.topologies.units import Bytes, Flop, Seconds
 
 Device = Literal["cpu", "cuda"]

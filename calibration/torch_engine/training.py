@@ -42,8 +42,8 @@ from rehearsal.calibration.torch_engine.trained_parameters import (
     trained_parameters,
 )
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
-from rehearsal.simulator.plans.layer_settings import portion_rule
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.planning.layer_settings import portion_rule
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Seconds
 
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.measurement import Measured
 from rehearsal.calibration.torch_engine.running import Options, as_run, run
-from rehearsal.records import NamedTuple, dataclass, replace
-from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import RELAXED
-from rehearsal.simulator.results.metrics import LedgerRow
-from rehearsal.simulator.results.result import Result
-from rehearsal.simulator.runs.exchanged import left_to_chance
+from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.exchanged import left_to_chance
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _ROUNDING = 1e-13  # of sums in another order

@@ -15,6 +15,9 @@ Source: Real et al., arXiv:1802.01548; cells from kakaobrain/torchgpipe
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import NamedTuple
+
 from rehearsal.models.convolutional.amoebanet_operations import (
     CONV_1X1,
     CONV_1X7_7X1,
@@ -33,7 +36,6 @@ from rehearsal.models.functions import Addition, Concatenation
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
 from rehearsal.models.wiring import INPUT, carried
-from rehearsal.records import NamedTuple, replace
 
 IMAGE = Maps(3, 224, 224)
 _CLASSES = 1000

@@ -7,11 +7,12 @@ Source: kakaobrain/torchgpipe benchmarks/models/amoebanet/operations.py.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.convolutional.blocks import Maps
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.functions import Concatenation, Shift
 from rehearsal.models.operators import Elementwise
-from rehearsal.records import replace
 
 IDENTITY = "identity"
 MEAN_POOL = "mean 3x3"

@@ -10,6 +10,8 @@ Limits: running statistics, a few numbers a channel, are free.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+
 from rehearsal.models.functions import (
     Activation,
     Addition,
@@ -19,7 +21,6 @@ from rehearsal.models.functions import (
     Pool,
 )
 from rehearsal.models.operators import Elementwise
-from rehearsal.records import dataclass, replace
 
 _INDEX_BYTES = 8  # PyTorch keeps the winners of a max pooling as 64-bit integers.
 

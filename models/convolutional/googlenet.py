@@ -8,6 +8,9 @@ Source: Szegedy et al., arXiv:1409.4842; dimensions from pytorch/vision googlene
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import NamedTuple
+
 from rehearsal.models.convolutional.blocks import Maps, auxiliary_join
 from rehearsal.models.convolutional.inception_modules import (
     MAXIMUM_SAME,
@@ -20,7 +23,6 @@ from rehearsal.models.convolutional.inception_modules import (
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Operator
-from rehearsal.records import NamedTuple, replace
 
 IMAGE = Maps(3, 224, 224)
 

@@ -5,6 +5,8 @@ Source: Szegedy et al., arXiv:1512.00567; dimensions from pytorch/vision incepti
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.convolutional.blocks import Maps, auxiliary_join
 from rehearsal.models.convolutional.inception_modules import (
     MODULE_B,
@@ -20,7 +22,6 @@ from rehearsal.models.convolutional.inception_modules import (
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Operator
-from rehearsal.records import replace
 
 IMAGE = Maps(3, 299, 299)
 _MODULES: tuple[tuple[str, tuple[Branch, ...]], ...] = (

@@ -7,11 +7,13 @@ Source: Szegedy et al., arXiv:1512.00567; dimensions from pytorch/vision incepti
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import NamedTuple
+
 from rehearsal.models.convolutional.blocks import Maps, concatenation, pair
 from rehearsal.models.convolutional.path import Pair, Path
 from rehearsal.models.model import Layer
 from rehearsal.models.wiring import INPUT
-from rehearsal.records import NamedTuple, replace
 
 
 class Conv(NamedTuple):

@@ -27,6 +27,7 @@ Limits: the bit a number that says where a ReLU cut is free.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import lru_cache
 from typing import cast
 
@@ -35,7 +36,6 @@ from rehearsal.models.kernel_names import NormKernels
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Convolution, Elementwise, Operator
 from rehearsal.models.wiring import PREVIOUS
-from rehearsal.records import replace
 
 _NORM, _RELU, _ADDITION = "batch normalisation", "relu activation", "addition"
 

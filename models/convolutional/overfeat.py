@@ -9,10 +9,11 @@ Source: Sermanet et al., arXiv:1312.6229, table 1 (from memory); dimensions from
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rehearsal.models.convolutional.blocks import Maps
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.model import Layer, Model
-from rehearsal.records import NamedTuple
 
 IMAGE = Maps(3, 231, 231)
 

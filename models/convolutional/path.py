@@ -8,6 +8,8 @@ here: an operator states only the dimensions that follow from them.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from rehearsal.models.classification import cross_entropy
 from rehearsal.models.convolutional import blocks
 from rehearsal.models.convolutional.blocks import Maps
@@ -15,7 +17,6 @@ from rehearsal.models.functions import Pool
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Convolution, Linear, Operator
 from rehearsal.models.wiring import CHAIN, INPUT, Reads
-from rehearsal.records import dataclass, field
 
 Pair = int | tuple[int, int]
 

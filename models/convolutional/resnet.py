@@ -9,11 +9,12 @@ Source: He et al., arXiv:1512.03385; Xie et al., arXiv:1611.05431; parameters an
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rehearsal.models.convolutional.blocks import Maps, residual, thinned
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.wiring import INPUT
-from rehearsal.records import NamedTuple
 
 # Blocks in each of the four stages, and whether a block is a bottleneck.
 _STAGES = {

@@ -18,6 +18,7 @@ Source: kakaobrain/torchgpipe benchmarks/models/unet and benchmarks/unet-speed (
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import chain
 
 from rehearsal.models.convolutional.blocks import Maps, batch_norm
@@ -34,7 +35,6 @@ from rehearsal.models.functions import (
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Elementwise
 from rehearsal.models.wiring import INPUT, carried
-from rehearsal.records import replace
 
 IMAGE = Maps(3, 192, 192)
 _DEPTH = 5

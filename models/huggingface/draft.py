@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.transformer_shape import Family, TransformerShape
 from rehearsal.models.transformer_traits import TRAITS, Traits
-from rehearsal.records import NamedTuple
 
 _MAX_LAYERS = 1_048_576
 

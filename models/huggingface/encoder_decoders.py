@@ -6,13 +6,14 @@ Limits: both texts of a sample are as long.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.huggingface.draft import Draft, drafted
 from rehearsal.models.huggingface.layer_kinds import Changes, with_kinds
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.transformer_shape import Experts
 from rehearsal.models.transformer_traits import TRAITS, Traits
-from rehearsal.records import NamedTuple, replace
 
 
 class Ends(NamedTuple):

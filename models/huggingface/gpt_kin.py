@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.transformer_traits import TRAITS
-from rehearsal.records import NamedTuple, replace
 
 _NAMES: Mapping[str, tuple[str, ...]] = {
     "num_hidden_layers": ("n_layer", "num_layers"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
 from rehearsal.models.huggingface.layer_kinds import Changes, layer_types, with_kinds
@@ -10,7 +11,6 @@ from rehearsal.models.huggingface.rows import LLAMA, of_row, read_experts
 from rehearsal.models.huggingface.values import ConfigError, ConfigValues
 from rehearsal.models.recurrence import Recurrence, SelectiveScan
 from rehearsal.models.transformer_shape import Compression, Indexer, Kind
-from rehearsal.records import replace
 
 _PATTERN = {"M": "mamba", "*": "attention", "-": "mlp", "E": "moe"}
 _SAME = {"linear_attention": "mamba", "full_attention": "attention"}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.huggingface.draft import Draft
 from rehearsal.models.huggingface.layer_kinds import (
     Changes,
@@ -12,7 +14,6 @@ from rehearsal.models.huggingface.layer_kinds import (
 from rehearsal.models.huggingface.rows import of_row
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.recurrence import Recurrence
-from rehearsal.records import replace
 
 _OF_LAYERS = ("layer_types", "mlp_layer_types", "first_k_dense_replace")
 

@@ -7,11 +7,11 @@ Each reader gives the changes that a block has over the shape, by the shape's fi
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from rehearsal.models.huggingface.values import ConfigError, ConfigValues
 from rehearsal.models.transformer_shape import Experts, Kind, TransformerShape
-from rehearsal.records import replace
 
 Changes = Mapping[str, Any]
 _DENSE: Changes = {"experts": None}

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.transformer_traits import TRAITS
-from rehearsal.records import replace
 
 _GPT = TRAITS["gpt"]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 
 from rehearsal.models.huggingface import (
@@ -21,7 +22,6 @@ from rehearsal.models.networks import NETWORKS
 from rehearsal.models.transformer import transformer
 from rehearsal.models.transformer_overrides import replaced_shape
 from rehearsal.models.transformer_shape import TransformerShape
-from rehearsal.records import replace
 
 _CLASSES = ("ForCausalLM", "LMHeadModel", "ForPreTraining", "ForMaskedLM", "Model")
 _PARTS = ("text_config", "llm_config", "language_config", "thinker_config")

@@ -7,7 +7,8 @@ windows, states and latent attention is read by the same functions for all.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
 from rehearsal.models.huggingface.layer_kinds import (
@@ -26,7 +27,6 @@ from rehearsal.models.transformer_shape import (
     TransformerShape,
 )
 from rehearsal.models.transformer_traits import TRAITS, Traits
-from rehearsal.records import NamedTuple, replace
 
 LLAMA = TRAITS["llama"]
 _GEMMA = {"head_dim": 256, "tie_word_embeddings": True}

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.huggingface.draft import Draft, drafted, num_heads
 from rehearsal.models.huggingface.layer_kinds import Changes, with_kinds
 from rehearsal.models.huggingface.values import ConfigError, ConfigValues
 from rehearsal.models.transformer_traits import TRAITS
-from rehearsal.records import replace
 
 _STEP = 256
 """Inner widths are rounded up to a multiple of this."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from rehearsal.models.whole_numbers import whole
-from rehearsal.records import dataclass
 
 MAX_VALUE = 1_073_741_824
 """Of anything that a network counts; that a plan may hold in a key of its own."""

@@ -1,7 +1,7 @@
 """Convolutions: one filter bank at every place of the input.
 
 The work is stated as a matrix product, which is how most convolutions run, together
-with the dimensions from which `rehearsal.simulator.convolutions` finds the faster
+with the dimensions from which `cost_models.convolutions` finds the faster
 algorithms.
 
 Limits: the stride is not stated but follows from the sizes; it is taken to be the same
@@ -11,10 +11,10 @@ along both sides, and maps to keep their aspect.
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
 from rehearsal.models.operators.operator import Split
 from rehearsal.models.work import Direction, Filtering, Share, Work, memory_work
-from rehearsal.records import dataclass
 
 _LETTER: dict[Direction, str] = {"forward": "F", "input": "I", "weight": "W"}
 

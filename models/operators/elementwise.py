@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.models.functions import Function, label
 from rehearsal.models.operators.operator import Split, degree
 from rehearsal.models.operators.windows import Sliding
 from rehearsal.models.work import Share, Work, WorkKind, memory_work
-from rehearsal.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.models.operators.operator import Split, degree
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.records import dataclass
 
 _ROW_ELEMENT = 4.0
 """Bytes of a number of a table with sparse gradients."""

@@ -6,10 +6,11 @@ and every place is a small product of its own over the samples.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from rehearsal.models.operators.operator import Split
 from rehearsal.models.operators.windows import Sliding, Window
 from rehearsal.models.work import Share, Work
-from rehearsal.records import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from rehearsal.models.operators.operator import Split, degree
 from rehearsal.models.work import Share, Work, matrix_work, memory_work
-from rehearsal.records import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,10 +22,10 @@ Source: Appleyard et al., arXiv:1604.01946, section 3 (from memory); FLOP equal 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from rehearsal.models.operators.operator import Split
 from rehearsal.models.work import Share, Work, matrix_work, memory_work
-from rehearsal.records import dataclass
 
 # Elements a unit and step. Forward reads the four sums of the inputs, the four of the
 # states and a cell, and writes four gates, cell and output.

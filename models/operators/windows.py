@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from itertools import product
 from math import isqrt
-
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
 
 
 class Window(NamedTuple):

@@ -14,9 +14,11 @@ from rehearsal.simulator.cli.plans_and_results import load_any, print_json
 from rehearsal.simulator.errors import PlanError
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.similarity_search.plan import (
+        SimilaritySearchPlan,
+    )
 
 # Written out, because what lists them is not loaded for `--help`.
 _KINDS = {
@@ -55,8 +57,8 @@ def check(ctx: click.Context, plans: Sequence[str], changes: Sequence[str]) -> N
 
 def _in_short(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
     """Title of a plan, or the start of its description."""
-    from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.plan import Plan
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 
     if isinstance(plan, Plan):
         where = f"{plan.world_size} x {plan.cluster.device}"
@@ -72,13 +74,13 @@ def _in_short(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
 def schema(markdown: bool) -> None:
     """Print the JSON Schema of a plan, for editors."""
     if markdown:
-        from rehearsal.simulator.key_reference import key_reference
+        from rehearsal.simulator.cli.key_reference import key_reference
 
         click.echo(key_reference(), nl=False)
         return
     import json
 
-    from rehearsal.simulator.schema import json_schema
+    from rehearsal.simulator.cli.schema import json_schema
 
     click.echo(json.dumps(json_schema(), indent=2, allow_nan=False))
 
@@ -88,7 +90,7 @@ def schema(markdown: bool) -> None:
 @json_option
 def list_(kind: str | None, as_json: bool) -> None:
     """List what a plan may name; without a kind, the kinds."""
-    from rehearsal.simulator.reporting.listing import rows_of, table
+    from rehearsal.simulator.output.reporting.listing import rows_of, table
 
     rows = rows_of(kind) if kind else _kinds()
     kind = kind or "kinds"
@@ -102,11 +104,11 @@ def _kinds() -> list[dict[str, Any]]:
     """A row for each kind of thing that can be listed."""
     from typing import get_args
 
-    from rehearsal.simulator.plans.tables.network_value_types import (
+    from rehearsal.simulator.output.reporting.listing import rows_of
+    from rehearsal.simulator.planning.tables.network_value_types import (
         NodeTopology,
         Topology,
     )
-    from rehearsal.simulator.reporting.listing import rows_of
 
     # Rows of topologies have figures, which take a second to compute.
     topologies = len(get_args(Topology)) + len(get_args(NodeTopology))

@@ -22,7 +22,7 @@ from rehearsal.simulator.cli.plans_and_results import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.results.result import Engine
+    from rehearsal.simulator.prediction.results.prediction import Engine
 
 
 @click.command()
@@ -52,11 +52,11 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
     A trace of PyTorch's profiler, or a Horovod Timeline, is laid beside the plan's
     prediction.
     """
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.process.progress import Heartbeat
 
     if second is not None and is_trace(second):
         plan = load_training(first, changes, "compare")
-        from rehearsal.simulator.traces import compare_trace
+        from rehearsal.simulator.analyses.traces import compare_trace
 
         with Heartbeat("comparing"):
             beside = compare_trace(plan, second, num_steps=steps, engine=engine)
@@ -71,7 +71,7 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
         raise click.UsageError("one plan needs --set KEY=VALUE, or a second plan")
     before = load_training(first, changes if second else (), "compare")
     after = load_training(second or first, changes, "compare")
-    from rehearsal.simulator.comparing import compare as compared
+    from rehearsal.simulator.analyses.comparing import compare as compared
 
     with Heartbeat("comparing"):
         found = compared(before, after, engine)

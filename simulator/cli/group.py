@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import click
-
-from rehearsal.records import override
+from typing_extensions import override
 
 DEFAULT = "predict"
 _NOT_BUILT = ("search", "compare")

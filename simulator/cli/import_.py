@@ -31,7 +31,7 @@ def import_(file: str, arguments: Sequence[str], changes: Sequence[str]) -> None
     started with. Comments in the plan say what was assumed.
     """
     from rehearsal.simulator.errors import PlanError
-    from rehearsal.simulator.importing import import_plan
+    from rehearsal.simulator.interop.importing import import_plan
 
     found = import_plan(file, changes, arguments)
     print_result(found.text.removesuffix("\n"))

@@ -27,7 +27,7 @@ def init(name: str | None, is_list: bool) -> None:
         return
     stem = _DEFAULT if name is None else name.removesuffix(".toml")
     if stem not in examples:
-        from rehearsal.simulator.plans.text.hints import nearest
+        from rehearsal.simulator.planning.text.hints import nearest
 
         near = nearest(stem, examples)
         guess = f"did you mean '{near}'? " if near else ""
@@ -47,7 +47,7 @@ def _titles(examples: dict[str, Path]) -> str:
     """A line for each example: its name and its title."""
     import tomllib
 
-    from rehearsal.simulator.reporting.columns import aligned
+    from rehearsal.simulator.output.reporting.columns import aligned
 
     rows = [
         (name, tomllib.loads(path.read_text("utf-8"))["title"])

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,7 +22,7 @@ from rehearsal.simulator.cli.plans_and_results import (
 from rehearsal.simulator.cli.ranges import ranges
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.plan import Plan
+    from rehearsal.simulator.planning.plan import Plan
 
 _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
 
@@ -114,9 +115,9 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
         for plan in _variants(load_training(path, changes, "learn"), schemes)
     ]
     check_picture(plot)
-    from rehearsal.simulator.learning import Hyperparameters
-    from rehearsal.simulator.learning import learn as learnt
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.analyses.learning import Hyperparameters
+    from rehearsal.simulator.analyses.learning import learn as learnt
+    from rehearsal.simulator.process.progress import Heartbeat
 
     others = Hyperparameters(is_divided=by_staleness, outer_momentum=outer_momentum)
     with Heartbeat("learning"):
@@ -143,9 +144,8 @@ def _variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
     """A plan under each of some schemes, as `--scheme` gives them; itself without."""
     import shlex
 
-    from rehearsal.records import replace
     from rehearsal.simulator.errors import PlanError
-    from rehearsal.simulator.plans.text.overrides import parse_override
+    from rehearsal.simulator.planning.text.overrides import parse_override
 
     found = []
     for text in schemes:

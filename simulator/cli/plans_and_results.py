@@ -12,29 +12,35 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.similarity_search.plan import (
+        SimilaritySearchPlan,
+    )
 
 
 def load_any(
     path: str, changes: Sequence[str]
 ) -> Plan | CollectivePlan | SimilaritySearchPlan:
     """Plan in a file, with `--set`, of whatever kind."""
-    from rehearsal.simulator.plans.text.overrides import parse_override
-    from rehearsal.simulator.plans.text.reading import read_mapping
+    from rehearsal.simulator.planning.text.overrides import parse_override
+    from rehearsal.simulator.planning.text.reading import read_mapping
 
     requests = [parse_override(change) for change in changes]
     text, content = read_mapping(path)
     if "collective" in content:
-        from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
+        from rehearsal.simulator.prediction.collective_benchmark.plan import (
+            CollectivePlan,
+        )
 
         return CollectivePlan.from_text(text, content, path, requests)
     if "similarity_search" in content:
-        from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+        from rehearsal.simulator.prediction.similarity_search.plan import (
+            SimilaritySearchPlan,
+        )
 
         return SimilaritySearchPlan.from_text(text, content, path, requests)
-    from rehearsal.simulator.plan import Plan
+    from rehearsal.simulator.planning.plan import Plan
 
     return Plan.from_text(text, content, path, requests)
 
@@ -42,9 +48,9 @@ def load_any(
 def load_training(path: str, changes: Sequence[str], verb: str) -> Plan:
     """Plan of training in a file, for a command that refuses others."""
     from rehearsal.simulator.errors import Fault, PlanError
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.plans.text.files import read_text
-    from rehearsal.simulator.plans.text.reading import located
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.planning.text.files import read_text
+    from rehearsal.simulator.planning.text.reading import located
 
     loaded = load_any(path, changes)
     if not isinstance(loaded, Plan):
@@ -85,7 +91,7 @@ def print_result(text: str) -> None:
 def check_picture(path: Path | None) -> None:
     """Refuse a picture format that nobody draws, before the work begins."""
     if path:
-        from rehearsal.simulator.plot import check_format
+        from rehearsal.simulator.output.plot import check_format
 
         check_format(path)
 
@@ -93,7 +99,7 @@ def check_picture(path: Path | None) -> None:
 @contextmanager
 def writing(path: Path) -> Iterator[Path]:
     """A file to write in a block, which becomes `path` once it is whole."""
-    from rehearsal.simulator.writing import whole_file
+    from rehearsal.simulator.process.writing import whole_file
 
     with announced(path), whole_file(path) as file:
         yield file

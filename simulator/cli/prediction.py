@@ -18,10 +18,13 @@ from rehearsal.simulator.cli.plans_and_results import (
 )
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.results.result import Engine, Result
-    from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.api import Result
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.results.prediction import Engine
+    from rehearsal.simulator.prediction.similarity_search.plan import (
+        SimilaritySearchPlan,
+    )
     from rehearsal.topologies.graphs.arrays import Floats
 
 
@@ -44,7 +47,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
 ) -> None:
     """Predict the plan in a file, and print and write what is asked for."""
     loaded = load_any(plan, changes)
-    from rehearsal.simulator.plan import Plan
+    from rehearsal.simulator.planning.plan import Plan
 
     if not isinstance(loaded, Plan):
         if trace or plot or html or explain or sources:
@@ -55,16 +58,16 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         _predict_other(loaded, plot_network, seed, as_json=as_json)
         return
     _check_pictures(loaded, plot, plot_network)
-    from rehearsal.simulator.memory.micro_batch import with_micro_batches
-    from rehearsal.simulator.reporting.notes import plan_notes
+    from rehearsal.simulator.output.reporting.notes import plan_notes
+    from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 
     loaded = with_micro_batches(loaded)
     notes = plan_notes(loaded, engine)
     for note in notes:
         say(f"note: {note}")
     from rehearsal.simulator.api import simulate
-    from rehearsal.simulator.progress import Heartbeat
-    from rehearsal.simulator.reporting.doubts import doubts
+    from rehearsal.simulator.output.reporting.doubts import doubts
+    from rehearsal.simulator.process.progress import Heartbeat
 
     options: dict[str, Any] = {
         "engine": engine,
@@ -77,7 +80,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
     values = _values(result, loaded, as_json=as_json)
     texts = _texts(result, explain=explain, sources=sources)
     if spread:
-        from rehearsal.simulator.results.spread import spread_text
+        from rehearsal.simulator.prediction.results.spread import spread_text
 
         values["replicas"] = spread
         if not as_json:
@@ -86,7 +89,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         doubtful = {"notes": [*notes, *doubts(result)]}
         print_json({**values, **doubtful, **texts})
     else:
-        from rehearsal.simulator.reporting.report import text_report
+        from rehearsal.simulator.output.reporting.report import text_report
 
         print_result("\n\n".join([text_report(result), *texts.values()]))
     _write(result, trace, plot, html)
@@ -99,8 +102,12 @@ def _spread(
     first: Result, count: int, seed: int, options: dict[str, Any]
 ) -> dict[str, object]:
     """How far the first of `count` predictions and those with other seeds differ."""
-    from rehearsal.simulator.replicas import replicas
-    from rehearsal.simulator.results.spread import figures, percentiles, spread_of
+    from rehearsal.simulator.prediction.results.spread import (
+        figures,
+        percentiles,
+        spread_of,
+    )
+    from rehearsal.simulator.prediction.sweeping.replicas import replicas
 
     plan, own = first.plan, figures(first)
     if plan.is_run or plan.cluster.has_graph:
@@ -109,7 +116,7 @@ def _spread(
         found = [own] * (count - 1)
     spread = spread_of([own, *found])
     if plan.run is not None:
-        from rehearsal.simulator.budget.cost import sampled_run
+        from rehearsal.simulator.prediction.budget.cost import sampled_run
 
         times = [
             sampled_run(plan, step_time, seed + number)
@@ -132,11 +139,11 @@ def _texts(result: Result, *, explain: bool, sources: bool) -> dict[str, str]:
     """Texts that are asked for beside the report, by the name of the option."""
     texts = {}
     if explain:
-        from rehearsal.simulator.reporting.explain import explain as explained
+        from rehearsal.simulator.output.reporting.explain import explain as explained
 
         texts["explain"] = explained(result)
     if sources:
-        from rehearsal.simulator.reporting.sources import sources as sources_of
+        from rehearsal.simulator.output.reporting.sources import sources as sources_of
 
         texts["sources"] = sources_of(result)
     return texts
@@ -150,7 +157,7 @@ def _predict_other(
     as_json: bool,
 ) -> None:
     """Predict a plan that trains nothing."""
-    from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
+    from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 
     if isinstance(plan, CollectivePlan):
         _check_pictures(plan, None, plot_network)
@@ -167,14 +174,16 @@ def _print_collective(
     plan: CollectivePlan, plot_network: Path | None, seed: int, *, as_json: bool
 ) -> None:
     """Predict one collective, print it, and draw its network."""
-    from rehearsal.simulator.collective_benchmark.report import collective_report
-    from rehearsal.simulator.collective_benchmark.result import predict_collective
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.output.reporting.collective import collective_report
+    from rehearsal.simulator.prediction.collective_benchmark.result import (
+        predict_collective,
+    )
+    from rehearsal.simulator.process.progress import Heartbeat
 
     with Heartbeat("predicting"):
         result = predict_collective(plan, seed=seed)
     if as_json:
-        from rehearsal.simulator.reporting.doubts import collective_doubts
+        from rehearsal.simulator.output.reporting.doubts import collective_doubts
 
         print_json({**result.to_json(), "notes": collective_doubts(result)})
     else:
@@ -188,8 +197,8 @@ def _print_collective(
 def _print_search(plan: SimilaritySearchPlan, *, as_json: bool) -> None:
     """Predict a similarity search and print it."""
     from rehearsal.simulator.errors import Infeasible
-    from rehearsal.simulator.similarity_search.report import search_report
-    from rehearsal.simulator.similarity_search.result import predict_search
+    from rehearsal.simulator.output.reporting.similarity_search import search_report
+    from rehearsal.simulator.prediction.similarity_search.result import predict_search
 
     result = predict_search(plan)
     if as_json:
@@ -207,7 +216,7 @@ def _check_pictures(
     check_picture(plot)
     check_picture(network)
     if network:
-        from rehearsal.simulator.plot import check_network
+        from rehearsal.simulator.output.plot import check_network
 
         check_network(plan)
 
@@ -217,13 +226,13 @@ def _write(
 ) -> None:
     """Write the timeline, the picture and the page that were asked for."""
     if trace:
-        from rehearsal.simulator.progress import Heartbeat
-        from rehearsal.simulator.reporting.trace import write_trace
+        from rehearsal.simulator.output.reporting.trace import write_trace
+        from rehearsal.simulator.process.progress import Heartbeat
 
         with writing(trace) as file, Heartbeat("writing the trace"):
             write_trace(result, file)
     if plot:
-        from rehearsal.simulator.plot import plot_breakdown
+        from rehearsal.simulator.output.plot import plot_breakdown
 
         with writing(plot) as file:
             plot_breakdown(result, file)
@@ -234,7 +243,7 @@ def _write(
 
 def _draw_used_network(result: Result, path: Path, seed: int) -> None:
     """Draw the network of a prediction, coloured by what it uses of its links."""
-    from rehearsal.simulator.results.links import utilization
+    from rehearsal.simulator.prediction.results.links import utilization
 
     used = utilization(result) if result.routed else None
     if result.run is not None and result.run.links is not None:
@@ -246,7 +255,7 @@ def _draw_network(
     plan: Plan | CollectivePlan, used: Floats | None, path: Path, seed: int
 ) -> None:
     """Draw the network, coloured by what is used of its links."""
-    from rehearsal.simulator.plot import plot_network
+    from rehearsal.simulator.output.plot import plot_network
 
     with writing(path) as file:
         plot_network(plan, file, utilization=used, seed=seed)
@@ -255,7 +264,7 @@ def _draw_network(
 def _judge(plan: Plan, values: dict[str, Any]) -> None:
     """End with the exit code that the prediction calls for."""
     from rehearsal.simulator.errors import ExpectationFailed, Infeasible
-    from rehearsal.simulator.plans.rules.expectations import failures
+    from rehearsal.simulator.planning.rules.expectations import failures
 
     if values["status"] != "completed":
         reason = str(values["status"]).replace("_", " ")

@@ -18,7 +18,7 @@ from typing import NoReturn
 from rehearsal.simulator.cli.endings import Endings, listening
 from rehearsal.simulator.cli.plans_and_results import say
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.reporting.plain import write_plainly
+from rehearsal.simulator.output.reporting.plain import write_plainly
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from re import fullmatch
 from typing import TYPE_CHECKING, Any
 
@@ -48,10 +49,9 @@ def ranges(over: Sequence[str], *, together: bool = False) -> dict[Any, list[Any
 def _key_faults(
     keys: tuple[str, ...], found: dict[Any, list[Any]], given: str
 ) -> Iterator[Fault]:
-    from rehearsal.records import replace
     from rehearsal.simulator.errors import Fault
-    from rehearsal.simulator.plans.tables.index import plan_keys
-    from rehearsal.simulator.plans.text.hints import unknown_path
+    from rehearsal.simulator.planning.tables.index import plan_keys
+    from rehearsal.simulator.planning.text.hints import unknown_path
 
     known = [
         key for each in found for key in ([each] if isinstance(each, str) else each)
@@ -81,7 +81,7 @@ def _value_faults(keys: tuple[str, ...], values: str, given: str) -> Iterator[Fa
 
 def _values(text: str, count: int) -> Iterator[Any]:
     """Values between commas, those of ranges one by one."""
-    from rehearsal.simulator.plans.text.overrides import parse_value
+    from rehearsal.simulator.planning.text.overrides import parse_value
 
     for part in map(str.strip, text.split(",")):
         if count > 1:

@@ -15,9 +15,11 @@ from rehearsal.simulator.cli.options import FILE, debug_option, json_option, set
 from rehearsal.simulator.cli.plans_and_results import load_any, print_json, writing
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.plan import Plan
-    from rehearsal.simulator.plans.plan_file import PlanFile
-    from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.planning.plan import Plan
+    from rehearsal.simulator.planning.plan_file import PlanFile
+    from rehearsal.simulator.prediction.similarity_search.plan import (
+        SimilaritySearchPlan,
+    )
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -81,7 +83,9 @@ def _run_options(function: _Function) -> _Function:
 )
 def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> None:
     """Run a plan for real: on torch.distributed, or a similarity search by Faiss."""
-    from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+    from rehearsal.simulator.prediction.similarity_search.plan import (
+        SimilaritySearchPlan,
+    )
 
     found = load_any(plan, changes)
     if isinstance(found, SimilaritySearchPlan):
@@ -90,7 +94,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
     loaded = _of_training(plan, found)
     # By name: imports run one way, and calibration is the last.
     running = import_module("rehearsal.calibration.torch_engine.running")
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.process.progress import Heartbeat
 
     with Heartbeat("running"):
         measured = running.run(loaded, running.Options(**options))
@@ -121,7 +125,7 @@ def validate(
     chosen = import_module("rehearsal.calibration.torch_engine.running").Options(
         **options
     )
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.process.progress import Heartbeat
 
     with Heartbeat("running"):
         pairs = list(zip(plans, loaded, strict=True))
@@ -145,7 +149,7 @@ def _run_search(
 ) -> None:
     """Run a similarity search, and print it beside its prediction."""
     running = import_module("rehearsal.calibration.similarity_search.running")
-    from rehearsal.simulator.progress import Heartbeat
+    from rehearsal.simulator.process.progress import Heartbeat
 
     with Heartbeat("searching"):
         measured = running.run_search(
@@ -165,7 +169,7 @@ def _loaded(paths: Sequence[str], changes: Sequence[str]) -> list[Plan]:
 
 def _of_training(path: str, plan: PlanFile) -> Plan:
     """The plan of a file, unless it is of another kind."""
-    from rehearsal.simulator.plan import Plan
+    from rehearsal.simulator.planning.plan import Plan
 
     if not isinstance(plan, Plan):
         raise click.UsageError(f"{path}: only plans of training are run so")

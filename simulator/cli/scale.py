@@ -31,8 +31,8 @@ from rehearsal.simulator.cli.ranges import GRAMMAR, ranges
 from rehearsal.simulator.errors import Infeasible
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.results.result import Engine
-    from rehearsal.simulator.scaling import Scaling, Study
+    from rehearsal.simulator.analyses.scaling import Scaling, Study
+    from rehearsal.simulator.prediction.results.prediction import Engine
 
 
 @click.command()
@@ -75,9 +75,9 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
         [load_training(plan, changes, "scale") for plan in plans],
     )
     check_picture(plot)
-    from rehearsal.simulator.scaling import scale as scaled
-    from rehearsal.simulator.scaling import study
-    from rehearsal.simulator.writing import Draft
+    from rehearsal.simulator.analyses.scaling import scale as scaled
+    from rehearsal.simulator.analyses.scaling import study
+    from rehearsal.simulator.process.writing import Draft
 
     draft = Draft(csv)
 

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -59,8 +60,7 @@ def _shipped_scored(rows: bool, on: str | None) -> Any:
     from contextlib import suppress
     from functools import partial
 
-    from rehearsal.records import replace
-    from rehearsal.simulator.sweeping.cores import Cores
+    from rehearsal.simulator.prediction.sweeping.cores import Cores
 
     paths = sorted(_PUBLISHED.glob("*.toml"))
     reports: dict[Path, Any] = {}
@@ -81,7 +81,7 @@ def _shipped_scored(rows: bool, on: str | None) -> Any:
 
 def _medians(report: Any) -> str:
     """Median error on each file, and where the files are."""
-    from rehearsal.simulator.reporting.columns import aligned
+    from rehearsal.simulator.output.reporting.columns import aligned
 
     heading = ("file", "median", "rows", "measurements")
     cells = [heading, *map(_cells, report.files)]

@@ -28,8 +28,8 @@ from rehearsal.simulator.cli.ranges import GRAMMAR, numbers, ranges
 from rehearsal.simulator.errors import Fault, Infeasible, PlanError
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.search import Machines, Search
-    from rehearsal.simulator.search.request import Objective
+    from rehearsal.simulator.analyses.search import Machines, Search
+    from rehearsal.simulator.analyses.search.request import Objective
 
 
 @click.command()
@@ -104,8 +104,8 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter an option
     loaded = load_training(plan, changes, "search")
     counts = None if nodes is None else _numbers(nodes)
     values = ranges(over, together=True)
-    from rehearsal.simulator.search import search as searched
-    from rehearsal.simulator.search import search_machines
+    from rehearsal.simulator.analyses.search import search as searched
+    from rehearsal.simulator.analyses.search import search_machines
 
     options: dict[str, Any] = {"nodes": counts, "keep": keep, "margin": margin}
     options |= {"on": on, "fresh": fresh, "within": _limits(within)}

@@ -14,8 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from rehearsal.records import override
-from rehearsal.simulator.clock import Clock
+from typing_extensions import override
+
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.graph import Graph, Pace
 from rehearsal.simulator.engines.slowdown import Pacing
 from rehearsal.topologies.units import Count, Ratio, Seconds

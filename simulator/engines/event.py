@@ -11,11 +11,11 @@ messages of their rank are under way, or others are on their cores (`slowdown.py
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from math import inf
 from typing import Any
 
-from rehearsal.records import replace
-from rehearsal.simulator.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.crowding import Crowding
 from rehearsal.simulator.engines.graph import Graph, Times
 from rehearsal.simulator.engines.longest_path import are_beside

@@ -19,13 +19,14 @@ event engine only, as is all that ranks share.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
 from rehearsal.simulator.engines.order import Run, order_of
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.pricing.price import Price
-from rehearsal.simulator.workload import Body, Workload
+from rehearsal.simulator.primitives.workload import Body, Workload
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 

@@ -7,11 +7,12 @@ alike: what waits for what is then kept by all that says it.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import lru_cache
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from rehearsal.records import NamedTuple, dataclass
-from rehearsal.simulator.workload import Body, Message, Stream, Workload
+from rehearsal.simulator.primitives.workload import Body, Message, Stream, Workload
 
 _COPIED = frozenset({"push", "pull"})
 _LONGEST = 20_000  # ops of a step that is worth its memory until another comes

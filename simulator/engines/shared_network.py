@@ -10,22 +10,22 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Any, Protocol
 
-from rehearsal.records import dataclass, replace
-from rehearsal.simulator.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.crowding import Crowding
 from rehearsal.simulator.engines.event import Carry, Run
 from rehearsal.simulator.engines.graph import Graph, Times
-from rehearsal.simulator.network import FluidNetwork
-from rehearsal.simulator.network.binding_links import BindingLinks
-from rehearsal.simulator.network.fair import Flows
+from rehearsal.simulator.engines.network import FluidNetwork
+from rehearsal.simulator.engines.network.binding_links import BindingLinks
+from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.topologies.graphs.arrays import Floats
 
 
 class Sendable(Protocol):
-    """What a message does to the network: `rehearsal.simulator.network.Traffic`."""
+    """What a message does to the network: `engines.network.Traffic`."""
 
     def run(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
         """Send it, and return the event that it has arrived.
@@ -56,7 +56,7 @@ class Tenant:
 
 
 class Source(Protocol):
-    """Background traffic: those of `rehearsal.simulator.network.background`."""
+    """Background traffic: those of `rehearsal.simulator.engines.network.background`."""
 
     @property
     def flow(self) -> Flows:

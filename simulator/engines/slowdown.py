@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from rehearsal.simulator.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.graph import Graph, Pace
 from rehearsal.topologies.units import Ratio, Seconds
 

@@ -15,16 +15,17 @@ torchgpipe/checkpoint.py, for the checkpoint modes.
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
+
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
     make_share,
     plan_passes,
 )
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, Item, Repeat
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Body, Item, Repeat
 
 
 class Backward(NamedTuple):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass, field
 from itertools import count
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.workload import Body, Item, Op, Phase, Stream
+from rehearsal.simulator.primitives.workload import Body, Item, Op, Phase, Stream
 
 
 class Draft(NamedTuple):

@@ -7,16 +7,16 @@ it, for the next prediction of a sweep, a search or a page.
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from rehearsal.models.model import Model
-from rehearsal.records import dataclass, field
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.stage_work import LoweredStage, lower_stages
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import ORDERS
-from rehearsal.simulator.schedules.actions import Schedule
-from rehearsal.simulator.workload import Workload
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import ORDERS
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import Workload
 
 _LONGEST = 20_000  # passes of a step that is worth its memory until another comes
 

@@ -21,9 +21,9 @@ from rehearsal.simulator.lowering.replicas.step_end import (
     emit_tied_embedding,
 )
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Schedule
-from rehearsal.simulator.workload import Role, Workload
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.workload import Role, Workload
 
 
 def lower(

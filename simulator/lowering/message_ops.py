@@ -9,10 +9,11 @@ Ranks stay folded or unfolded as they were.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import accumulate, groupby
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.workload import (
+from rehearsal.simulator.primitives.workload import (
     Axis,
     Beside,
     Body,

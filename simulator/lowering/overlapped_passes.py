@@ -29,15 +29,16 @@ docs/features/megatron_moe/megatron-moe-fb-overlap.md.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.layers.fp8_scales import agreed_scales
 from rehearsal.simulator.lowering.pass_segments import Chunk, Cutter, Run, items_of
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, Phase
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Body, Phase
 
 
 class OverlappedPass(NamedTuple):

@@ -18,12 +18,13 @@ message, whatever it is, is ours: Megatron-LM ends a layer with those of its att
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import groupby
 from operator import itemgetter
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
 from rehearsal.simulator.lowering.layers.passes import Gradients
-from rehearsal.simulator.workload import Beside, Item, Message, Phase, Repeat
+from rehearsal.simulator.primitives.workload import Beside, Item, Message, Phase, Repeat
 
 Run = tuple[tuple[Item, Phase], ...]
 """Kernels in a row, each with its phase."""

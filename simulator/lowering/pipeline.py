@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Hashable, Iterator, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.overlapped_passes import (
@@ -24,11 +23,11 @@ from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
     sends_parts,
 )
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action, Row, Schedule
-from rehearsal.simulator.schedules.pairs import Pairs
-from rehearsal.simulator.schedules.table import SCHEDULES
-from rehearsal.simulator.workload import Body, Message
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action, Row, Schedule
+from rehearsal.simulator.primitives.schedules.pairs import Pairs
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.workload import Body, Message
 from rehearsal.topologies.units import Bytes
 
 

@@ -8,11 +8,12 @@ only says what they do.
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
 from functools import lru_cache
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.schedules.actions import Action, Schedule
-from rehearsal.simulator.workload import Stream
+from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
+from rehearsal.simulator.primitives.workload import Stream
 
 _LONGEST = 20_000  # passes of a schedule that is worth its memory
 

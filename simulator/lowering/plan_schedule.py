@@ -11,12 +11,12 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
 )
 from rehearsal.simulator.lowering.layers.shares import layer_share
 from rehearsal.simulator.lowering.stage_work import make_share
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.schedules.actions import Schedule
-from rehearsal.simulator.schedules.automatic import Times
-from rehearsal.simulator.schedules.pairs import Pairs
-from rehearsal.simulator.schedules.table import SCHEDULES, schedule
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Schedule
+from rehearsal.simulator.primitives.schedules.automatic import Times
+from rehearsal.simulator.primitives.schedules.pairs import Pairs
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
 from rehearsal.topologies.units import Ratio
 
 _LONGEST = 20_000  # passes forward of a schedule that is worth its memory

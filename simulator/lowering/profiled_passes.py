@@ -7,9 +7,9 @@ others; nobody says which, and the middle one is taken.
 from __future__ import annotations
 
 from rehearsal.simulator.lowering.stages import Stage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Kind
-from rehearsal.simulator.workload import Body, Measured, Phase
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Kind
+from rehearsal.simulator.primitives.workload import Body, Measured, Phase
 from rehearsal.topologies.units import Seconds
 
 _NAMES: dict[Kind, str] = {

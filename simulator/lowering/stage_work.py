@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.work import Casts, ExpertShare, Share
-from rehearsal.records import dataclass
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.formats import (
     cast_reads,
     dispatch_bytes,
@@ -35,12 +35,12 @@ from rehearsal.simulator.lowering.stages import (
     expert_parameters,
     layer_parameters,
 )
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.plans.tables.value_types import Recompute
-from rehearsal.simulator.schedules.actions import Kind
-from rehearsal.simulator.workload import Body, HostTask, Item, Repeat
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import Recompute
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.schedules.actions import Kind
+from rehearsal.simulator.primitives.workload import Body, HostTask, Item, Repeat
 from rehearsal.topologies.units import Bytes, Count
 
 

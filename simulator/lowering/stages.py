@@ -6,6 +6,7 @@ the head to the last.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import groupby
 
 from rehearsal.models.mixture import ExpertLinear
@@ -18,8 +19,7 @@ from rehearsal.models.operators import (
     Operator,
     Split,
 )
-from rehearsal.records import dataclass
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
 
 from rehearsal.models.work import Work
-from rehearsal.records import dataclass
-from rehearsal.simulator.mesh import Degrees, Span, members
-from rehearsal.simulator.workload import (
+from rehearsal.simulator.primitives.mesh import Degrees, Span, members
+from rehearsal.simulator.primitives.workload import (
     Axis,
     Beside,
     Body,

@@ -13,12 +13,17 @@ inside a node and between nodes go on beside each other.
 
 from __future__ import annotations
 
-from rehearsal.records import replace
-from rehearsal.simulator.costs.elementwise import is_any_above_one, maximum, where
-from rehearsal.simulator.mesh import Degrees, Span
+from dataclasses import replace
+
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    is_any_above_one,
+    maximum,
+    where,
+)
 from rehearsal.simulator.pricing.link_fits import adapter_rate, link_fit
 from rehearsal.simulator.pricing.placement import Group, group, ranks_per_node
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.primitives.mesh import Degrees, Span
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count

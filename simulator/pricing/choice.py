@@ -10,13 +10,13 @@ our fits. Formulas take arrays, one entry a plan; names are only for one plan.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import lru_cache, partial, reduce
 from typing import Any
 
-from rehearsal.records import replace
-from rehearsal.simulator.collectives.algorithm import Pattern
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.costs.elementwise import (
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.formulas.elementwise import (
     is_number,
     maximum,
     minimum,

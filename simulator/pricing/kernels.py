@@ -8,21 +8,21 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import lru_cache
+from typing import NamedTuple
 
 from rehearsal.models.work import Attended, Work
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.convolutions.choice import (
+from rehearsal.simulator.cost_models.convolutions.choice import (
     fastest_time as fastest_convolution_time,
 )
-from rehearsal.simulator.convolutions.rates import Rates
-from rehearsal.simulator.costs.attention import attention_time
-from rehearsal.simulator.costs.compute import (
+from rehearsal.simulator.cost_models.convolutions.rates import Rates
+from rehearsal.simulator.cost_models.formulas.attention import attention_time
+from rehearsal.simulator.cost_models.formulas.compute import (
     grouped_time,
     matrix_time,
     memory_time,
     roofline_time,
 )
-from rehearsal.simulator.costs.elementwise import where
+from rehearsal.simulator.cost_models.formulas.elementwise import where
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import (

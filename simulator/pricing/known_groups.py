@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, override, replace
-from rehearsal.simulator.mesh import Degrees
+from typing_extensions import override
+
 from rehearsal.simulator.pricing.placement import Group, Spread
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
-from rehearsal.records import replace
-from rehearsal.simulator.costs.elementwise import maximum, minimum
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile

@@ -11,18 +11,19 @@ the measured step; what it pushed is taken to have been hidden.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.models.work import Share, memory_work
-from rehearsal.records import NamedTuple, replace
-from rehearsal.simulator.costs.servers import host_copy_time
+from rehearsal.simulator.cost_models.formulas.servers import host_copy_time
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.lowering.formats import element_bytes, optimizer_traffic
 from rehearsal.simulator.lowering.layers.passes import Passes
 from rehearsal.simulator.lowering.stage_work import make_share, plan_passes
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.units import Ratio, Seconds
 
 

@@ -10,7 +10,7 @@ gather that all ranks then sum, a binomial tree for k-nomial and binary ones.
 
 from __future__ import annotations
 
-from rehearsal.simulator.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
 from rehearsal.topologies.units import Bytes, Count, parse_quantity
 
 Sizes = tuple[tuple[str, str], ...]

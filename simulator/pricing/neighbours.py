@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.workload import Transfer
+from rehearsal.simulator.primitives.workload import Transfer
 from rehearsal.topologies.units import Bytes
 
 

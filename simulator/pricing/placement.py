@@ -1,6 +1,6 @@
 """Where the ranks sit, and what each group's links are worth there.
 
-Ranks fill the nodes in the order that `rehearsal.simulator.mesh` says. A group is then
+Ranks fill the nodes in the order that `primitives.mesh` says. A group is then
 described by its size, by how many of its ranks share a node, and by what the narrowest
 hop of its ring gives.
 
@@ -18,10 +18,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import reduce
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, replace
-from rehearsal.simulator.costs.elementwise import (
+from rehearsal.simulator.cost_models.formulas.elementwise import (
     ceil,
     floor,
     is_number,
@@ -29,11 +30,11 @@ from rehearsal.simulator.costs.elementwise import (
     minimum,
     where,
 )
-from rehearsal.simulator.mesh import Degrees, Span
 from rehearsal.simulator.pricing.link_fits import cable_share, link_fits, long_rate
 from rehearsal.simulator.pricing.nccl.places import place_of, posting_time
 from rehearsal.simulator.pricing.nccl.search import Place
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.primitives.mesh import Degrees, Span
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds

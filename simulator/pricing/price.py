@@ -15,9 +15,9 @@ Fields may be NumPy arrays, one entry per plan.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
-from rehearsal.records import dataclass, replace
-from rehearsal.simulator.costs.elementwise import maximum, minimum
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 

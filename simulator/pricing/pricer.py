@@ -2,22 +2,28 @@
 
 The way of a number: the plan's device, links and profile are gathered once in a
 `Pricer`; every kernel and message of a body is priced by the formulas in
-`rehearsal.simulator.costs`; prices compose in order.
+`rehearsal.simulator.cost_models.formulas`; prices compose in order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 from rehearsal.models.work import Work
-from rehearsal.records import dataclass, field, replace
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.use import algorithm_for
-from rehearsal.simulator.costs.elementwise import is_number, minimum, where
-from rehearsal.simulator.costs.messages import exchange_time, transfer_time
-from rehearsal.simulator.costs.servers import host_copy_time
-from rehearsal.simulator.mesh import Degrees
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.use import algorithm_for
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    is_number,
+    minimum,
+    where,
+)
+from rehearsal.simulator.cost_models.formulas.messages import (
+    exchange_time,
+    transfer_time,
+)
+from rehearsal.simulator.cost_models.formulas.servers import host_copy_time
 from rehearsal.simulator.pricing.all_to_all import exchange_group
 from rehearsal.simulator.pricing.choice import (
     algorithm_on_graph,
@@ -52,7 +58,8 @@ from rehearsal.simulator.pricing.textbook import (
     runs_gloo,
     usual_algorithm,
 )
-from rehearsal.simulator.workload import (
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import (
     FEW_BYTES,
     Axis,
     Beside,

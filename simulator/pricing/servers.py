@@ -21,11 +21,14 @@ as much, or all it has if this is less.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 from rehearsal.models.model import Model
-from rehearsal.records import dataclass, field, replace
-from rehearsal.simulator.costs.exchanges import server_exchange
-from rehearsal.simulator.costs.servers import host_copy_time, summing_time
+from rehearsal.simulator.cost_models.formulas.exchanges import server_exchange
+from rehearsal.simulator.cost_models.formulas.servers import (
+    host_copy_time,
+    summing_time,
+)
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.compression import (
     Gradients,
@@ -33,11 +36,11 @@ from rehearsal.simulator.lowering.replicas.compression import (
     sent_bytes,
 )
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.value_types import SumPlace
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.value_types import SumPlace
 from rehearsal.simulator.pricing.link_fits import link_fit
 from rehearsal.simulator.pricing.placement import ranks_per_node
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile

@@ -10,20 +10,33 @@ down are slowed as if all ends sent there at once.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, replace
-from rehearsal.simulator.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.collectives.options import DEFAULTS, Options, chosen
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.costs.all_reduces import (
+from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
+from rehearsal.simulator.cost_models.collectives.options import (
+    DEFAULTS,
+    Options,
+    chosen,
+)
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.formulas.all_reduces import (
     LevelsCost,
     chain_and_trees,
     rings_over_rings,
     switches_and_trees,
 )
-from rehearsal.simulator.costs.collectives import collective_time, grain_of
-from rehearsal.simulator.costs.elementwise import is_number, maximum, minimum, where
-from rehearsal.simulator.costs.gathers import chain_over_nodes
+from rehearsal.simulator.cost_models.formulas.collectives import (
+    collective_time,
+    grain_of,
+)
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    is_number,
+    maximum,
+    minimum,
+    where,
+)
+from rehearsal.simulator.cost_models.formulas.gathers import chain_over_nodes
 from rehearsal.simulator.pricing.nccl.constants import PIECE
 from rehearsal.simulator.pricing.nccl.places import nccl_generation
 from rehearsal.simulator.pricing.nccl.search import communicator

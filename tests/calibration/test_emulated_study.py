@@ -15,9 +15,10 @@ import pytest
 
 from rehearsal.calibration.fitting.links import read_problem
 from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.simulator.api import run, simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
 

@@ -7,7 +7,7 @@ import pytest
 from rehearsal.calibration.similarity_search.running import MAX_VECTORS, run_search
 from rehearsal.calibration.similarity_search.text import search_text
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
 PLAN = {
     "similarity_search": {

@@ -5,7 +5,7 @@ import tomllib
 import pytest
 
 from rehearsal.calibration.fitting import convolutions, kernels
-from rehearsal.simulator.convolutions.rates import Shared
+from rehearsal.simulator.cost_models.convolutions.rates import Shared
 
 
 def test_the_fit_finds_what_its_file_says(capsys):

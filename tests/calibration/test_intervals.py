@@ -10,8 +10,13 @@ from rehearsal.calibration.scoring import predictions
 from rehearsal.calibration.scoring.conformal import coverage, interval, left_out
 from rehearsal.calibration.scoring.intervals import measured_errors, table_text
 from rehearsal.calibration.scoring.score import score_files
-from rehearsal.simulator.intervals.kinds import WORDS
-from rehearsal.simulator.intervals.published import FILE, FORMAT, parse, published
+from rehearsal.simulator.prediction.intervals.kinds import WORDS
+from rehearsal.simulator.prediction.intervals.published import (
+    FILE,
+    FORMAT,
+    parse,
+    published,
+)
 
 ROOT = Path(__file__).parents[2]
 STORED = json.loads(FILE.read_text("utf-8"))

@@ -5,7 +5,7 @@ import csv
 import pytest
 
 from rehearsal.calibration.scoring import kernels
-from rehearsal.simulator.convolutions.choice import fastest
+from rehearsal.simulator.cost_models.convolutions.choice import fastest
 
 # Measured with today's formulas, rounded up: regressions show, gains do not.
 MOST = {

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.search.measured_kinds import MEASURED, kind_of
+from rehearsal.simulator.analyses.search.measured_kinds import MEASURED, kind_of
+from rehearsal.simulator.planning.plan import Plan
 
 PUBLISHED = Path(__file__).parents[2] / "calibration" / "published"
 

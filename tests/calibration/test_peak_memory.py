@@ -10,10 +10,10 @@ import pytest
 
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.job import arrange
-from rehearsal.simulator.memory.fit import PEAK_ERROR, fit
-from rehearsal.simulator.memory.peak import peak
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.fit import PEAK_ERROR, fit
+from rehearsal.simulator.prediction.memory.peak import peak
+from rehearsal.simulator.prediction.step.job import arrange
 
 pytestmark = pytest.mark.timeout(1800)
 FOLDER = Path(__file__).parents[2] / "calibration" / "published"

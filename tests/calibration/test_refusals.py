@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 TRANSFORMER = {
     "family": "llama",

@@ -5,7 +5,7 @@ import tomllib
 from pathlib import Path
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 ROOT = Path(__file__).parents[2]
 FILE = Path(__file__).parent / "predictions.toml"

@@ -17,8 +17,8 @@ from matplotlib.image import imread, imsave
 
 import rehearsal
 from rehearsal import Plan, Result
-from rehearsal.simulator.plot import plot_breakdown, plot_network, plot_timeline
-from rehearsal.simulator.results.links import utilization
+from rehearsal.simulator.output.plot import plot_breakdown, plot_network, plot_timeline
+from rehearsal.simulator.prediction.results.links import utilization
 
 ROOT = Path(__file__).parents[2]
 KEPT = Path(__file__).parent / "pictures"

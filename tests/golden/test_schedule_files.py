@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.simulator.schedules.table import SCHEDULES, schedule
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
 from tests.oracles.schedule_text import written
 
 FOLDER = Path(__file__).parent / "schedules"

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from rehearsal import Plan, PlanError, import_plan
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.importing.megatron.network import _dense_layers
+from rehearsal.simulator.interop.importing.megatron.network import _dense_layers
 
 ARRAYS = r"""#!/bin/bash
 GPUS_PER_NODE=8

@@ -6,8 +6,12 @@ from contextlib import suppress
 
 import pytest
 
-from rehearsal.simulator.importing.shell.expansion import TooLong, arguments, readable
-from rehearsal.simulator.importing.shell.script import read_script
+from rehearsal.simulator.interop.importing.shell.expansion import (
+    TooLong,
+    arguments,
+    readable,
+)
+from rehearsal.simulator.interop.importing.shell.script import read_script
 
 SCRIPT = r"""
 #!/bin/bash

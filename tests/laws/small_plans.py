@@ -5,9 +5,9 @@ from typing import get_args, get_type_hints
 
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import make_pricer, plan_profile, prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import make_pricer, plan_profile, prepare
 
 REMATERIALIZE = ("none", "selective", "full")
 

@@ -2,9 +2,9 @@
 
 from hypothesis import strategies as st
 
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import REMATERIALIZE, table
 
 # tokens, features, entries; heads, key-value heads; features of a feed-forward part

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.batch import Splits, predict_batch
-from rehearsal.simulator.batch.all_splits import all_splits
+from rehearsal.simulator.prediction.batch import Splits, predict_batch
+from rehearsal.simulator.prediction.batch.all_splits import all_splits
 from tests.laws.small_plans import plan
 from tests.laws.spread_plans import EXPERTS, spread
 

@@ -7,12 +7,12 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.neighbours import busiest
-from rehearsal.simulator.results.metrics import ledger
-from rehearsal.simulator.workload import Transfer
+from rehearsal.simulator.primitives.workload import Transfer
 
 E = 4  # bytes, fp32
 

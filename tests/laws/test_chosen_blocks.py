@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plans.chosen_blocks import numbers
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.planning.chosen_blocks import numbers
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan
 
 S, H = 32, 64  # tokens, features

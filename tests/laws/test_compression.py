@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, plans, slowed_profile
 
 BIASES = 48 + 32  # of an MLP 64, 48, 32

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.replicas.divided_neurons import make_portions
 from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
 
 E = 4  # bytes, fp32
 WIDTHS = (48, 96, 64, 32, 16)

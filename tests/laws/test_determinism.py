@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.reporting.trace import write_trace
+from rehearsal.simulator.output.reporting.trace import write_trace
 from tests.laws.small_plans import plan
 
 ROOT = Path(__file__).parents[2]
@@ -48,7 +48,7 @@ def test_the_hash_seed_changes_nothing(tmp_path, is_folded):
     program = (
         "import sys; from rehearsal import Plan;"
         " from rehearsal.simulator.api import simulate;"
-        " from rehearsal.simulator.reporting.trace import write_trace;"
+        " from rehearsal.simulator.output.reporting.trace import write_trace;"
         f" result = simulate(Plan.load(sys.argv[1]), is_folded={is_folded});"
         " write_trace(result, sys.argv[2])"
     )

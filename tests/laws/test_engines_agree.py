@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 
-from rehearsal.simulator.api import run, simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, plans
 
 PLANS = [

@@ -5,9 +5,9 @@ from dataclasses import asdict
 import pytest
 from hypothesis import given, settings
 
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.results.metrics import breakdown, ledger
+from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, plans, slowed_profile
 from tests.laws.spread_plans import EXPERTS, spread
 

@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.costs.lateness import lateness
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.cost_models.formulas.lateness import lateness
+from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import plan
 from tests.laws.test_batch import assert_close

@@ -9,12 +9,12 @@ import tomllib
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.sharding.units import parts_of
 from rehearsal.simulator.lowering.replicas.sharding.visits import Order, visits_of
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan
 
 S, H, V = 32, 64, 128

@@ -9,9 +9,9 @@ import pytest
 
 from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.memory.peak import memory
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.spread_plans import EXPERTS, HEAD, KV_HEADS, WIDTH, E, G, H, S, spread
 
 B, M, LAYERS, C = 3, 5, 4, 4

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, plans
 
 S, H, V = 32, 64, 128  # tokens, features, entries

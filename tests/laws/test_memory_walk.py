@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.job import arrange
-from rehearsal.simulator.memory.peak import memory, peak
-from rehearsal.simulator.memory.stretches import plan_needs
+from rehearsal.simulator.prediction.memory.peak import memory, peak
+from rehearsal.simulator.prediction.memory.stretches import plan_needs
+from rehearsal.simulator.prediction.step.job import arrange
 from tests.laws.small_plans import plan, plans
 from tests.laws.spread_plans import spread_plans
 

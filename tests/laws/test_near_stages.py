@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.mapping.mesh import Mesh
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.workload import Message, Role
+from rehearsal.simulator.engines.mapping.mesh import Mesh
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import Message, Role
 from tests.laws.small_plans import networked, plan
 
 NEAR = {"parallelism.order": "tensor-pipeline-data"}

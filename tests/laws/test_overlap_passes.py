@@ -6,21 +6,21 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run
 from rehearsal.simulator.api import simulate as predict
-from rehearsal.simulator.batch import predict_batch
-from rehearsal.simulator.batch.all_splits import all_splits
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, emit_pair
 from rehearsal.simulator.lowering.pass_segments import Cutter
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import breakdown, ledger
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Measured, Message, Role, Workload
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.batch import predict_batch
+from rehearsal.simulator.prediction.batch.all_splits import all_splits
+from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Measured, Message, Role, Workload
 from tests.laws.small_plans import slowed_profile
 from tests.laws.spread_plans import EXPERTS, spread
 from tests.oracles.reference import simulate

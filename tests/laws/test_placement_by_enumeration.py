@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
-from rehearsal.simulator.mesh import Degrees, group_of, members
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.placement import group
+from rehearsal.simulator.primitives.mesh import Degrees, group_of, members
 from rehearsal.topologies.profile_file import load_profile
 
 NODE = 8

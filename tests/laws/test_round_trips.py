@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.plan_schedule import rows_of
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action
 from tests.laws.small_plans import plans
 from tests.oracles.schedule_text import read, written
 

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import on_machine, plan, plans, rescaled, step_time
 
 pytestmark = pytest.mark.usefixtures("links_alone")

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, step_time
 
 T, M = 4, 3

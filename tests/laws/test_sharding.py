@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import breakdown
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import breakdown
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import REMATERIALIZE, plan, slowed_profile
 from tests.laws.test_folding import assert_folding_changes_nothing
 from tests.oracles.reference import simulate

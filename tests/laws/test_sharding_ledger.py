@@ -7,9 +7,9 @@ A message of a group counts once, with its NCCL size; a row adds them up over th
 
 import pytest
 
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, table
 
 S, H, V = 32, 64, 128  # tokens, features, entries

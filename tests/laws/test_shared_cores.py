@@ -8,15 +8,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run, simulate
+from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.engines.shared_network import Tenant, simulate_shared
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import kernel, message
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import plans
 

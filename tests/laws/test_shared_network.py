@@ -13,14 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collectives.rounds import Round
+from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.engines.graph import Graph
+from rehearsal.simulator.engines.network import Traffic
+from rehearsal.simulator.engines.network.background import pulses, stream
 from rehearsal.simulator.engines.shared_network import Tenant, simulate_shared
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.formats import NORM_BYTES
-from rehearsal.simulator.network import Traffic
-from rehearsal.simulator.network.background import pulses, stream
-from rehearsal.simulator.plans.tables.cluster import BackgroundSection
+from rehearsal.simulator.planning.tables.cluster import BackgroundSection
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from tests.laws.small_plans import meshes, networked, slowed_profile, step_time

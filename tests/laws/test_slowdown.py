@@ -4,13 +4,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run, simulate
+from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import kernel, message
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 from tests.laws.small_plans import meshes, networked, plan, plans, slowed_profile
 
 ENGINES = pytest.mark.parametrize("engine", [longest_path, simulate_events])

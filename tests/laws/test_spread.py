@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run, simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.results.metrics import breakdown
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.metrics import breakdown
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import on_machine, rescaled, step_time, table
 from tests.laws.spread_plans import EXPERTS, sent, spread, spread_plans
 

@@ -6,11 +6,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator import steady
-from rehearsal.simulator.api import run, simulate, simulate_job
-from rehearsal.simulator.job import arrange, prepare, priced
-from rehearsal.simulator.scaling.measuring import measured
-from rehearsal.simulator.schedules.table import SCHEDULES
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.results.of_step import run, simulate_job
+from rehearsal.simulator.prediction.step import steady
+from rehearsal.simulator.prediction.step.job import arrange, prepare, priced
+from rehearsal.simulator.prediction.sweeping.measuring import measured
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from tests.laws.small_plans import plan, plans, slowed_profile
 
 ROUNDING = 1e-9  # rounds added up, instead of one after the other

@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run, simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.results.metrics import breakdown
+from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.results.metrics import breakdown
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plans
 
 ENGINES = st.sampled_from(["analytical", "event"])

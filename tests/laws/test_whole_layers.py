@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 WIDTHS = [64, 128, 256, 32, 10]
 

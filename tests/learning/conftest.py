@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.learning import Hyperparameters, learn
+from rehearsal.simulator.analyses.learning import Hyperparameters, learn
 
 PLAN = {
     "model": {"name": "lenet-5"},

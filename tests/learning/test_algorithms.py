@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
-from rehearsal.simulator.learning.batches import Batches
-from rehearsal.simulator.learning.learn import recorded
-from rehearsal.simulator.learning.optimizers import lbfgs
-from rehearsal.simulator.learning.problems.quadratic import Quadratic
-from rehearsal.simulator.learning.schemes.table import ALGORITHMS
-from rehearsal.simulator.learning.task import Hyperparameters, Task
-from rehearsal.simulator.runs.history import Happening
+from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.simulator.analyses.learning.learn import recorded
+from rehearsal.simulator.analyses.learning.optimizers import lbfgs
+from rehearsal.simulator.analyses.learning.problems.quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS
+from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
+from rehearsal.simulator.prediction.runs.history import Happening
 from tests.learning.conftest import USUAL
 
 

@@ -1,6 +1,6 @@
 """What papers say that relaxed synchronisation does to learning."""
 
-from rehearsal.simulator.learning import Hyperparameters
+from rehearsal.simulator.analyses.learning import Hyperparameters
 
 
 def test_a_rate_too_high_diverges_at_a_time(learnt):

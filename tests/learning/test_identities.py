@@ -2,7 +2,7 @@
 
 import pytest
 
-from rehearsal.simulator.learning import Hyperparameters
+from rehearsal.simulator.analyses.learning import Hyperparameters
 
 
 def assert_alike(one, other, every=1):

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from rehearsal.simulator.analyses.learning.problems.quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.problems.table import PROBLEMS
 from rehearsal.simulator.cli.commands import cli
-from rehearsal.simulator.learning.problems.quadratic import Quadratic
-from rehearsal.simulator.learning.problems.table import PROBLEMS
 
 
 @pytest.mark.parametrize("name", PROBLEMS)

@@ -7,7 +7,7 @@ from rehearsal.models.kernel_names import NORM_KERNELS
 from rehearsal.models.model import Model
 from rehearsal.models.work import Share
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 def moved(model: Model) -> tuple[float, int]:

@@ -1,6 +1,6 @@
 """Schedules as text, one line a rank: what is read by eye, and read back."""
 
-from rehearsal.simulator.schedules.actions import Action
+from rehearsal.simulator.primitives.schedules.actions import Action
 
 
 def written(rows):

@@ -1,8 +1,8 @@
 """Schedules as workloads, and what the papers say of their time and memory."""
 
 from rehearsal.simulator.pricing.price import Price
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 
 
 def workload(rows, times, transfer=0.0, pairs=None):

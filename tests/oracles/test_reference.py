@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import kernel
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 from tests.laws.small_plans import plans
 from tests.oracles.reference import simulate
 

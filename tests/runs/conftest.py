@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.setting import Setting
 
 
 @pytest.fixture

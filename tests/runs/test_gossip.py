@@ -5,7 +5,7 @@ from math import cos, log2, pi
 import numpy as np
 import pytest
 
-from rehearsal.simulator.runs.neighbors import neighbors_of, spectral_gap
+from rehearsal.simulator.prediction.runs.neighbors import neighbors_of, spectral_gap
 
 S = "synchronization__"
 

@@ -4,10 +4,10 @@ import pytest
 
 from rehearsal import PlanError
 from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.reporting.notes import topology_notes
+from rehearsal.simulator.prediction.runs import neighbor_links
+from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.pricing.link_fits import adapter_rate
-from rehearsal.simulator.reporting.notes import topology_notes
-from rehearsal.simulator.runs import neighbor_links
-from rehearsal.simulator.runs.node_links import NodeLinks
 
 S, N = "synchronization__", "cluster__network__"
 SLOW = {N + "bandwidth": "10 Gbit/s"}

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.results.links import link_bytes
+from rehearsal.simulator.prediction.results.links import link_bytes
 
 S = "synchronization__"
 

@@ -11,9 +11,9 @@ from statistics import fmean, stdev
 import pytest
 import simpy
 
-from rehearsal.simulator.runs.servers import Servers
-from rehearsal.simulator.runs.simulate import setting_of
-from rehearsal.simulator.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.servers import Servers
+from rehearsal.simulator.prediction.runs.simulate import setting_of
+from rehearsal.simulator.prediction.runs.worker import Worker
 
 S = "synchronization__"
 CUSTOMERS, BATCH = 10_000, 500

@@ -6,7 +6,7 @@ from itertools import pairwise, repeat
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.learning.learn import recorded
+from rehearsal.simulator.analyses.learning.learn import recorded
 
 S = "synchronization__"
 

@@ -15,18 +15,20 @@ from pathlib import Path
 from random import Random
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.report import collective_report
-from rehearsal.simulator.collective_benchmark.result import predict_collective
+from rehearsal.simulator.cli.schema import json_schema
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.memory.micro_batch import with_micro_batches
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.reporting.notes import plan_notes
-from rehearsal.simulator.reporting.report import text_report
-from rehearsal.simulator.schema import json_schema
-from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.similarity_search.report import search_report
-from rehearsal.simulator.similarity_search.result import predict_search
+from rehearsal.simulator.output.reporting.collective import collective_report
+from rehearsal.simulator.output.reporting.notes import plan_notes
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.similarity_search import search_report
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
+from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.simulator.prediction.similarity_search.result import predict_search
 
 PLANS = Path(__file__).parents[2] / "plans"
 # Those that are predicted in a moment, of each kind.

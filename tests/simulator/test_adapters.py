@@ -4,9 +4,9 @@ import pytest
 
 from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.spread_plans import sent
 
 H, F, V, LAYERS, RANK = 64, 96, 1000, 3, 4

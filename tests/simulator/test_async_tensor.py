@@ -8,17 +8,18 @@ from hypothesis import strategies as st
 
 from rehearsal.models.operators import Linear, Split
 from rehearsal.models.work import Share, Work
-from rehearsal.simulator.api import run, simulate
-from rehearsal.simulator.batch import Splits, predict_batch
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.api import simulate
 from rehearsal.simulator.lowering.layers.decomposed import (
     gathered_in_chunks,
     scattered_in_chunks,
 )
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.lowering.layers.passes import layer_passes
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import Beside, Message, flatten
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.batch import Splits, predict_batch
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import Beside, Message, flatten
 from tests.laws.small_plans import networked, plan, table
 
 BLOCK = plan().build_model().layers[1]

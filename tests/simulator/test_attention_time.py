@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share
-from rehearsal.simulator.costs.attention import attention_time
+from rehearsal.simulator.cost_models.formulas.attention import attention_time
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.profile_file import load_profile

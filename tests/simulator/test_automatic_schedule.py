@@ -6,9 +6,13 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.schedules.automatic import Times, automatic, longest_row
-from rehearsal.simulator.schedules.checking import check
-from rehearsal.simulator.schedules.table import schedule
+from rehearsal.simulator.primitives.schedules.automatic import (
+    Times,
+    automatic,
+    longest_row,
+)
+from rehearsal.simulator.primitives.schedules.checking import check
+from rehearsal.simulator.primitives.schedules.table import schedule
 from tests.oracles.schedules import workload
 
 # Table 6 (ms) and the bubbles of table 5, which its authors computed from it; what a

@@ -10,12 +10,17 @@ import pytest
 
 from rehearsal import Plan, compare, search
 from rehearsal import simulate as predict
-from rehearsal.simulator.budget import run_cost
-from rehearsal.simulator.budget.cost import sampled_run
-from rehearsal.simulator.budget.failures import Risk, best_interval, stretch, waiting
-from rehearsal.simulator.budget.sampled import sampled_time
+from rehearsal.simulator.analyses.search.split import KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.search.split import KEYS
+from rehearsal.simulator.prediction.budget import run_cost
+from rehearsal.simulator.prediction.budget.cost import sampled_run
+from rehearsal.simulator.prediction.budget.failures import (
+    Risk,
+    best_interval,
+    stretch,
+    waiting,
+)
+from rehearsal.simulator.prediction.budget.sampled import sampled_time
 from rehearsal.topologies import rates
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.units import format_duration

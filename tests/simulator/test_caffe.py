@@ -12,8 +12,8 @@ import pytest
 
 from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 
 SAMPLES = 256
 

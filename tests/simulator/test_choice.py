@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.collectives import TABLE
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.cost_models.collectives import TABLE
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.choice import choose, chosen_time
 from rehearsal.simulator.pricing.placement import group
 from rehearsal.simulator.pricing.textbook import Allowed, candidates, serves
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import link
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile_file import load_profile

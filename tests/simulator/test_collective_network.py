@@ -8,13 +8,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.report import collective_report
-from rehearsal.simulator.collective_benchmark.result import predict_collective
-from rehearsal.simulator.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.network import traffic
 from rehearsal.simulator.errors import Infeasible, PlanError
-from rehearsal.simulator.network import traffic
-from rehearsal.simulator.plot import plot_network
+from rehearsal.simulator.output.plot import plot_network
+from rehearsal.simulator.output.reporting.collective import collective_report
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
 from tests.conftest import only_links
 
 ROUNDING = 1e-9

@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.report import collective_report
-from rehearsal.simulator.collective_benchmark.result import (
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.reporting.collective import collective_report
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
     bus_factor,
     predict_collective,
 )
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
 
 PATH = Path(__file__).parents[2] / "plans" / "all-reduce-8-a100.toml"
 

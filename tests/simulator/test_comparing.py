@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from rehearsal import compare
+from rehearsal.simulator.analyses.comparing.shares import MOST_EXACT, shares
 from rehearsal.simulator.api import simulate as predict
-from rehearsal.simulator.comparing.shares import MOST_EXACT, shares
 from tests.laws.small_plans import plan
 
 CHOICES = {

@@ -8,9 +8,9 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.reporting.explain import contributions, critical_path
-from rehearsal.simulator.reporting.report import text_report
-from rehearsal.simulator.reporting.trace import trace_events
+from rehearsal.simulator.output.reporting.explain import contributions, critical_path
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.trace import trace_events
 from tests.laws.small_plans import networked
 
 ROUNDING = 1e-9

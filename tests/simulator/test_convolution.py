@@ -10,15 +10,15 @@ from hypothesis import strategies as st
 from rehearsal.models.operators import Convolution
 from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.convolutions.choice import (
+from rehearsal.simulator.cost_models.convolutions.choice import (
     LIBRARIES,
     WAYS,
     fastest,
     fastest_time,
     workspace,
 )
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.kernels import Achieved
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.profile_file import load_profile

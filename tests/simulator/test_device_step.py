@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.measured_step import priced_step
 
 TABLES = {

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.reporting.doubts import doubts
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.doubts import doubts
+from rehearsal.simulator.output.reporting.report import text_report
 from tests.simulator.mutated_plans import fault_of
 
 PLANS = Path(__file__).parents[2] / "plans"

@@ -9,7 +9,7 @@ import pytest
 from rehearsal.models.work import Casts, Share, Work
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.lowering.layers.passes import layer_passes
-from rehearsal.simulator.workload import Beside, Message, flatten
+from rehearsal.simulator.primitives.workload import Beside, Message, flatten
 from tests.laws.spread_plans import E, H, S, spread
 
 T, SAMPLES = 4, 2

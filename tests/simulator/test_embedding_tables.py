@@ -7,10 +7,10 @@ import pytest
 
 from rehearsal.models.recommendation import CRITEO_KAGGLE
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.replicas.tables import table_updates
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.spread_plans import sent
 
 B, W = 1024, CRITEO_KAGGLE.bottom[-1]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.cli.endings import listening
-from rehearsal.simulator.writing import Draft, whole_file
+from rehearsal.simulator.process.writing import Draft, whole_file
 
 ROOT = Path(__file__).parents[2]
 PLAN = "plans/gpt-small-2cpu.toml"
@@ -21,7 +21,7 @@ SLOW = """
 import importlib, signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored in background jobs
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # ignored under nohup
-sweep = importlib.import_module("rehearsal.simulator.scaling.predicting")
+sweep = importlib.import_module("rehearsal.simulator.prediction.sweeping.predicting")
 predicted = sweep.predicted
 def slow(*arguments, **options):
     time.sleep(0.1)
@@ -29,7 +29,7 @@ def slow(*arguments, **options):
     return predicted(*arguments, **options)
 sweep.predicted = slow
 # Other processes would know nothing of this.
-importlib.import_module("rehearsal.simulator.sweeping.cores")._WORTH = 1e9
+importlib.import_module("rehearsal.simulator.prediction.sweeping.cores")._WORTH = 1e9
 from rehearsal.simulator.cli import main
 main()
 """
@@ -142,7 +142,7 @@ def test_a_failure_leaves_the_old_file_and_nothing_beside_it(tmp_path):
 PRINTS = """
 import sys
 from pathlib import Path
-from rehearsal.simulator.writing import whole_file
+from rehearsal.simulator.process.writing import whole_file
 print("a report", flush=True)
 with whole_file(Path(sys.argv[1])) as file:
     file.write_text("a table\\n")

@@ -7,13 +7,13 @@ import pytest
 import simpy
 from simpy.events import NORMAL
 
-from rehearsal.simulator import clock
+from rehearsal.simulator.engines import clock
 from rehearsal.simulator.engines.event import Run, simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import kernel
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 from tests.laws.small_plans import plan
 
 ENGINES = pytest.mark.parametrize("engine", [longest_path, simulate_events])

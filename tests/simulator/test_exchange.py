@@ -6,10 +6,10 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.mesh import members
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.all_to_all import exchange_group
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.primitives.mesh import members
+from rehearsal.simulator.primitives.workload import Message
 from tests.laws.spread_plans import EXPERTS, spread
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.reporting.plain import csv_text, write_plainly
+from rehearsal.simulator.output.reporting.plain import csv_text, write_plainly
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.graphs.files import from_file
 
 PLAN = """

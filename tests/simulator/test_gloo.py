@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import Message
 
 SIZE = 1e8
 

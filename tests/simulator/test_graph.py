@@ -6,7 +6,7 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import DeadlockError, build_graph, raise_deadlock
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.pricing.price import kernel
-from rehearsal.simulator.workload import Body, Op, Role, Workload
+from rehearsal.simulator.primitives.workload import Body, Op, Role, Workload
 
 BODY = Body("body", "message", ())
 PRICES = {BODY: kernel(1.0, 0.0)}

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from tests.models.test_block_kinds import HYBRID
 
 

@@ -6,11 +6,13 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, simulate
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
-from rehearsal.simulator.intervals.kinds import WORDS
-from rehearsal.simulator.intervals.published import FILE, published
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
+from rehearsal.simulator.prediction.intervals.kinds import WORDS
+from rehearsal.simulator.prediction.intervals.published import FILE, published
 from rehearsal.topologies.profile_file import load_profile, profile_names
 
 ROOT = Path(__file__).parents[2]

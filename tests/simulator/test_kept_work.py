@@ -2,18 +2,18 @@
 
 import tomllib
 from copy import deepcopy
+from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
 import pytest
 
-from rehearsal.records import replace
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import are_beside
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.job import job_graph, prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import job_graph, prepare
 from tests.conftest import forget
 from tests.laws.small_plans import table
 from tests.simulator.mutated_plans import keys, value_for

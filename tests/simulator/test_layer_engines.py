@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 
 
 def forward(model, device, precision):

@@ -5,7 +5,7 @@ import tomllib
 import pytest
 
 from rehearsal import Plan, scale, simulate
-from rehearsal.simulator.reporting.notes import left_out_notes
+from rehearsal.simulator.output.reporting.notes import left_out_notes
 
 SMALL = {
     "model": {"name": "llama3-8b"},

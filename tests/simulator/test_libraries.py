@@ -12,9 +12,9 @@ from rehearsal.models.operators import Elementwise
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.lowering.stage_work import make_share
-from rehearsal.simulator.plans.libraries import library_defaults
-from rehearsal.simulator.plans.tables.value_types import Library
-from rehearsal.simulator.reporting.notes import library_notes
+from rehearsal.simulator.output.reporting.notes import library_notes
+from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.tables.value_types import Library
 
 ROOT = Path(__file__).parents[2]
 LIBRARIES = get_args(Library)

@@ -3,10 +3,10 @@
 import pytest
 from hypothesis import given, settings
 
-from rehearsal.simulator.job import arrange, prepare
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
-from rehearsal.simulator.workload import Message, flatten
+from rehearsal.simulator.prediction.step.job import arrange, prepare
+from rehearsal.simulator.primitives.workload import Message, flatten
 from tests.laws.small_plans import plan, plans
 
 

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given, settings
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import arrange, prepare
-from rehearsal.simulator.memory.fit import fit
-from rehearsal.simulator.memory.peak import memory, peak
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.fit import fit
+from rehearsal.simulator.prediction.memory.peak import memory, peak
+from rehearsal.simulator.prediction.step.job import arrange, prepare
 from tests.laws.small_plans import plan, plans, table
 
 S, H, V, A = 32, 64, 128, 8  # tokens, features, entries, heads

@@ -5,11 +5,11 @@ import pytest
 from rehearsal.models.catalogue import build, names
 from rehearsal.models.work import Share
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import arrange
 from rehearsal.simulator.lowering.stage_work import make_share
-from rehearsal.simulator.memory.needs import layer_needs
-from rehearsal.simulator.memory.peak import peak
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.needs import layer_needs
+from rehearsal.simulator.prediction.memory.peak import peak
+from rehearsal.simulator.prediction.step.job import arrange
 from tests.laws.small_plans import plan
 from tests.laws.spread_plans import HEAD, KV_HEADS, WIDTH, E, H, S, V, spread
 

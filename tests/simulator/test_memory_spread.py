@@ -3,13 +3,13 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import arrange
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     saved_for_weights,
 )
 from rehearsal.simulator.lowering.stage_work import make_share
-from rehearsal.simulator.memory.stretches import plan_needs
+from rehearsal.simulator.prediction.memory.stretches import plan_needs
+from rehearsal.simulator.prediction.step.job import arrange
 from tests.laws.spread_plans import (
     EXPERTS,
     HEAD,

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.mapping.mesh import Mesh
-from rehearsal.simulator.mesh import Degrees, members
-from rehearsal.simulator.workload import Message, Role
+from rehearsal.simulator.engines.mapping.mesh import Mesh
+from rehearsal.simulator.primitives.mesh import Degrees, members
+from rehearsal.simulator.primitives.workload import Message, Role
 
 # Two tensor, three data, two pipeline ranks: device = (p · 3 + d) · 2 + t.
 MESH = Mesh(Degrees(tensor=2, data=3, pipeline=2))

@@ -8,12 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.network import traffic
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.network import traffic
+from rehearsal.simulator.output.reporting.messages import messages_text
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.results.messages import mean_count
 from rehearsal.simulator.pricing.choice import choose
-from rehearsal.simulator.reporting.messages import messages_text
-from rehearsal.simulator.reporting.report import text_report
-from rehearsal.simulator.results.messages import mean_count
 from tests.laws.small_plans import networked, plan, plans
 
 LARGE = {"hidden": 512, "data": 8}

@@ -2,10 +2,17 @@
 
 import pytest
 
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.results.metrics import Breakdown, breakdown, ledger
-from rehearsal.simulator.results.timeline import Span, Timeline
-from rehearsal.simulator.workload import Body, Message, Op, Repeat, Role, Workload
+from rehearsal.simulator.prediction.results.metrics import Breakdown, breakdown, ledger
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    Message,
+    Op,
+    Repeat,
+    Role,
+    Workload,
+)
 
 BODY = Body("body", "message", ())
 ONE = (Role(0, 0, 0, 1),)

@@ -4,12 +4,14 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
 from rehearsal.simulator.pricing.choice import chosen_time
 from rehearsal.simulator.pricing.placement import group
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import table
 

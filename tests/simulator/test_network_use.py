@@ -8,11 +8,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.reporting.report import text_report
-from rehearsal.simulator.results.links import busiest, link_bytes, utilization
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.results.links import (
+    busiest,
+    link_bytes,
+    utilization,
+)
+from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import meshes, networked
 
 EXACT = 1e-12

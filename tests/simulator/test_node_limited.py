@@ -10,15 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.models.work import ExpertShare, Share
-from rehearsal.simulator.api import run
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.experts import (
     exchange_backward,
     exchange_forward,
 )
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import Message
 from tests.laws.spread_plans import EXPERTS, E, H, S, sent, spread
 
 B, M, LAYERS, K = 3, 5, 4, EXPERTS["top_k"]

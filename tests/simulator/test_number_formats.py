@@ -4,13 +4,14 @@ import pytest
 
 from rehearsal.models.operators import Linear, Split
 from rehearsal.models.work import Casts, Share, Work
-from rehearsal.simulator.api import run, simulate
+from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.formats import optimizer_bytes, optimizer_traffic
 from rehearsal.simulator.lowering.layers.passes import layer_passes
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import flatten
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import flatten
 from tests.laws.small_plans import plan, table
 
 H100 = "h100-sxm5-80gb"

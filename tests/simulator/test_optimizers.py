@@ -5,7 +5,6 @@ import pytest
 from rehearsal.models.tensors import tensors
 from rehearsal.models.work import Work
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import arrange, prepare
 from rehearsal.simulator.lowering.formats import (
     optimizer_bytes,
     optimizer_traffic,
@@ -13,8 +12,9 @@ from rehearsal.simulator.lowering.formats import (
 )
 from rehearsal.simulator.lowering.replicas.orthogonalisation import orthogonalisation
 from rehearsal.simulator.lowering.replicas.states import host_update
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import arrange, prepare
+from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import plan
 
 PAIRS = 5

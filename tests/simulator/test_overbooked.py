@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.reporting.contended_links import _above_one, overbooked
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.contended_links import _above_one, overbooked
+from rehearsal.simulator.output.reporting.report import text_report
 from tests.laws.small_plans import networked
 
 LARGE = {"hidden": 512, "length": 128}

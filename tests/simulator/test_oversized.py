@@ -7,7 +7,7 @@ import pytest
 from rehearsal import Plan
 from rehearsal.calibration.score_files.tables import read_table
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plans.text.limits import oversized
+from rehearsal.simulator.planning.text.limits import oversized
 from rehearsal.topologies.graphs.files import from_file
 from rehearsal.topologies.graphs.network import GraphError
 from rehearsal.topologies.profile_file import UnknownProfileError, load_profile

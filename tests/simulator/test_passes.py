@@ -9,7 +9,7 @@ from rehearsal.simulator.lowering.layers.passes import layer_passes
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
 )
-from rehearsal.simulator.workload import Message, flatten
+from rehearsal.simulator.primitives.workload import Message, flatten
 from tests.laws.small_plans import plan
 
 BLOCK = plan().build_model().layers[1]

@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.mesh import Degrees
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.link_fits import link_fit
 from rehearsal.simulator.pricing.placement import group
+from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import link
 from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import plan

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import SECTIONS, keys_in
-from rehearsal.simulator.plans.tables.plain_values import plain_values
-from rehearsal.simulator.plans.tables.validation import validated
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SECTIONS, keys_in
+from rehearsal.simulator.planning.tables.plain_values import plain_values
+from rehearsal.simulator.planning.tables.validation import validated
 
 PLANS = sorted((Path(__file__).parents[2] / "plans").glob("*.toml"))
 NEEDED = {

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import plan_keys
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import plan_keys
 
 PLANS = [
     path

@@ -12,10 +12,10 @@ import pytest
 
 from rehearsal.models import transformer_shape
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables import value_types
-from rehearsal.simulator.plans.tables.index import SECTIONS, plan_keys
-from rehearsal.simulator.plans.text import synonyms
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables import value_types
+from rehearsal.simulator.planning.tables.index import SECTIONS, plan_keys
+from rehearsal.simulator.planning.text import synonyms
 
 ROOT = Path(__file__).parents[2]
 MALFORMED = sorted((ROOT / "tests" / "malformed").glob("*.toml"))

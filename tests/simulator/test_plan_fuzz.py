@@ -10,8 +10,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import SECTIONS, keys_in, plan_keys
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SECTIONS, keys_in, plan_keys
 
 PLANS = Path(__file__).parents[2] / "plans"
 TEXTS = [path.read_text(encoding="utf-8") for path in sorted(PLANS.glob("*.toml"))]

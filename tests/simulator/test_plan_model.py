@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.building import divided
+from rehearsal.simulator.planning.building import divided
+from rehearsal.simulator.planning.plan import Plan
 
 CONFIGS = Path(__file__).parents[1] / "models" / "configs"
 LLAMA = CONFIGS / "llama-3.1-8b.json"

@@ -11,9 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.graph_defaults import FROM_CLUSTER, RENAMED, suggestion
-from rehearsal.simulator.plans.machine_graph import (
+from rehearsal.simulator.output.reporting.notes import (
+    adapter_notes,
+    algorithm_notes,
+    link_notes,
+    topology_notes,
+)
+from rehearsal.simulator.planning.graph_defaults import (
+    FROM_CLUSTER,
+    RENAMED,
+    suggestion,
+)
+from rehearsal.simulator.planning.machine_graph import (
     Rates,
     build_machine,
     build_wiring,
@@ -21,20 +30,15 @@ from rehearsal.simulator.plans.machine_graph import (
     links_of,
     sheet_rates,
 )
-from rehearsal.simulator.plans.rules.background import other_job
-from rehearsal.simulator.plans.rules.node import order_faults
-from rehearsal.simulator.plans.tables.cluster import NetworkSection, NodeSection
-from rehearsal.simulator.plans.tables.network_value_types import (
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.background import other_job
+from rehearsal.simulator.planning.rules.node import order_faults
+from rehearsal.simulator.planning.tables.cluster import NetworkSection, NodeSection
+from rehearsal.simulator.planning.tables.network_value_types import (
     Multipath,
     NodeTopology,
     Routing,
     Topology,
-)
-from rehearsal.simulator.reporting.notes import (
-    adapter_notes,
-    algorithm_notes,
-    link_notes,
-    topology_notes,
 )
 from rehearsal.topologies.graphs.families import (
     FAMILIES,

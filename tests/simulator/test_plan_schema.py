@@ -7,11 +7,16 @@ from pathlib import Path
 import jsonschema
 import pytest
 
+from rehearsal.simulator.cli.key_reference import key_reference
 from rehearsal.simulator.cli.plans_and_results import load_any
-from rehearsal.simulator.key_reference import key_reference
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import ARRAYS, SECTIONS, keys_in, plan_keys
-from rehearsal.simulator.schema import json_schema
+from rehearsal.simulator.cli.schema import json_schema
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import (
+    ARRAYS,
+    SECTIONS,
+    keys_in,
+    plan_keys,
+)
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("*.toml"))

@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 USUAL = {
     "model": {"name": "resnet50"},

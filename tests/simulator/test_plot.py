@@ -9,10 +9,10 @@ import matplotlib as mpl
 import pytest
 
 from rehearsal import Plan, plot_breakdown, plot_timeline, scale, simulate
+from rehearsal.simulator.analyses.scaling.stopping import PARTS as PART_KEYS
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.plot import UnknownFormat
-from rehearsal.simulator.plot.style import PARTS
-from rehearsal.simulator.scaling.stopping import PARTS as PART_KEYS
+from rehearsal.simulator.output.plot import UnknownFormat
+from rehearsal.simulator.output.plot.style import PARTS
 
 ROOT = Path(__file__).parents[2]
 PNG = b"\x89PNG\r\n\x1a\n"

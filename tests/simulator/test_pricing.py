@@ -6,9 +6,9 @@ import pytest
 
 from rehearsal.models.catalogue import build
 from rehearsal.models.work import Share, matrix_work, memory_work
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import Price
-from rehearsal.simulator.workload import Body, HostTask, Message, Repeat
+from rehearsal.simulator.primitives.workload import Body, HostTask, Message, Repeat
 from rehearsal.topologies.profile_file import UNITS
 from tests.laws.small_plans import plan
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from rehearsal.simulator.progress import Heartbeat, Progress
+from rehearsal.simulator.process.progress import Heartbeat, Progress
 
 
 class Screen(io.StringIO):
@@ -116,8 +116,8 @@ def test_a_line_never_wraps(clock, screen, monkeypatch):
 
 
 def test_a_heartbeat_beats_on_a_terminal_and_wipes_its_line(monkeypatch):
-    monkeypatch.setattr("rehearsal.simulator.progress._PATIENCE", 0.01)
-    monkeypatch.setattr("rehearsal.simulator.progress._BEAT", 0.01)
+    monkeypatch.setattr("rehearsal.simulator.process.progress._PATIENCE", 0.01)
+    monkeypatch.setattr("rehearsal.simulator.process.progress._BEAT", 0.01)
     terminal = Screen()
     with Heartbeat("predicting", stream=terminal):
         while "predicting: " not in terminal.getvalue():

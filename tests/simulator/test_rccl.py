@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from rehearsal import Plan
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.nccl.model import Channels, Communicator
 from rehearsal.simulator.pricing.nccl.rccl import expected_time
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.units import parse_quantity
 
 MICROSECOND = parse_quantity("1 us", "s")

@@ -6,9 +6,9 @@ from hypothesis import strategies as st
 
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.early_stop import stops
-from rehearsal.simulator.results.utilization import hardware_flop
+from rehearsal.simulator.prediction.results.utilization import hardware_flop
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, step_time
 
 GPIPE = {"schedule": "gpipe", "micro": 64, "precision": "fp16", "hidden": 1024}

@@ -9,11 +9,11 @@ import pytest
 
 from rehearsal.calibration.scoring.predictions import predict_training
 from rehearsal.models.work import Share
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.checkpoint_policy import repeated_operators
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.results.utilization import hardware_flop, model_flop
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.spread_plans import HEAD, HEADS, KV_HEADS, WIDTH, E, H, S, sent, spread
 
 G = KV_HEADS * HEAD

@@ -3,8 +3,8 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.memory.remedy import remedy
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.remedy import remedy
 from tests.laws.small_plans import table
 
 

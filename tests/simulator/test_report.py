@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.memory.parts import Memory
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.reporting.notes import engine_notes
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.notes import engine_notes
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.parts import Memory
 from tests.laws.small_plans import plan
 
 

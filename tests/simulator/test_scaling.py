@@ -9,14 +9,15 @@ from pathlib import Path
 import pytest
 
 from rehearsal import Plan, scale, simulate
+from rehearsal.simulator.analyses.scaling import Measures, Point
+from rehearsal.simulator.analyses.scaling.answer import answer
+from rehearsal.simulator.analyses.scaling.stopping import PARTS, sizes, steps, stop
 from rehearsal.simulator.cli.ranges import ranges
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.results.metrics import Breakdown
-from rehearsal.simulator.scaling import Measures, Point, predicting
-from rehearsal.simulator.scaling.answer import answer
-from rehearsal.simulator.scaling.measuring import measured
-from rehearsal.simulator.scaling.points import described, short_names
-from rehearsal.simulator.scaling.stopping import PARTS, sizes, steps, stop
+from rehearsal.simulator.prediction.results.metrics import Breakdown
+from rehearsal.simulator.prediction.sweeping import predicting
+from rehearsal.simulator.prediction.sweeping.measuring import measured
+from rehearsal.simulator.prediction.sweeping.points import described, short_names
 
 ROOT = Path(__file__).parents[2]
 NODES = "cluster.nodes"

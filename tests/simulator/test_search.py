@@ -6,13 +6,13 @@ from itertools import product
 import pytest
 
 from rehearsal import Plan, search
+from rehearsal.simulator.analyses.search import search_machines
+from rehearsal.simulator.analyses.search.pricing import _others
+from rehearsal.simulator.analyses.search.request import make_request
+from rehearsal.simulator.analyses.search.split import KEYS, split_of
 from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plans.tables.index import plan_keys
-from rehearsal.simulator.search import search_machines
-from rehearsal.simulator.search.pricing import _others
-from rehearsal.simulator.search.request import make_request
-from rehearsal.simulator.search.split import KEYS, split_of
+from rehearsal.simulator.planning.tables.index import plan_keys
 from tests.laws.small_plans import plan
 from tests.laws.spread_plans import EXPERTS, spread
 

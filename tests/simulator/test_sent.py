@@ -3,14 +3,14 @@
 import pytest
 from hypothesis import given, settings
 
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.lower import lower
 from rehearsal.simulator.lowering.message_ops import written_out
 from rehearsal.simulator.lowering.stage_work import lower_stages
 from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.results.metrics import ledger
-from rehearsal.simulator.workload import Beside, Message, flatten
+from rehearsal.simulator.prediction.results.metrics import ledger
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import Beside, Message, flatten
 from tests.laws.small_plans import meshes, networked, plan
 
 laws = settings(derandomize=True, deadline=None, max_examples=20, database=None)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.servers import busy_servers, variables
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import load_profile

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.api import run
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.memory.peak import memory
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.results.of_step import run
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.spread_plans import (
     EXPERTS,
     HEAD,

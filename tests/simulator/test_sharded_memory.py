@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.reporting.notes import state_notes
+from rehearsal.simulator.output.reporting.notes import state_notes
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan
 
 S, H, V, LAYERS = 32, 64, 128, 4

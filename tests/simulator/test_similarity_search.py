@@ -11,9 +11,12 @@ import pytest
 
 from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.similarity_search.report import search_report
-from rehearsal.simulator.similarity_search.result import SCANNED, predict_search
+from rehearsal.simulator.output.reporting.similarity_search import search_report
+from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
+from rehearsal.simulator.prediction.similarity_search.result import (
+    SCANNED,
+    predict_search,
+)
 
 PATH = Path(__file__).parents[2] / "plans" / "deep1b-4-titan-x.toml"
 PROBES = (1, 2, 4, 8, 16, 32, 64, 128, 256)

@@ -6,14 +6,14 @@ from hypothesis import given, settings
 from rehearsal.models.work import Share, Work
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.layers.passes import layer_passes
 from rehearsal.simulator.lowering.layers.saved_activations import (
     saved_activation_bytes,
     saved_for_weights,
 )
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.workload import Message, flatten
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import Message, flatten
 from tests.laws.small_plans import plan, plans, step_time
 
 BLOCK = plan().build_model().layers[1]

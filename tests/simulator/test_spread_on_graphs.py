@@ -3,7 +3,7 @@
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.conftest import only_links
 from tests.laws.spread_plans import EXPERTS, spread
 

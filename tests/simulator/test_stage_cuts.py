@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.job import prepare
 from rehearsal.simulator.lowering.balance import balanced_sizes
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, step_time
 
 times = st.lists(st.integers(1, 9).map(float), min_size=1, max_size=8)

@@ -9,7 +9,7 @@ import pytest
 
 from rehearsal import Plan, scale
 from rehearsal.simulator import cli
-from rehearsal.simulator.scaling import study
+from rehearsal.simulator.analyses.scaling import study
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("scaling-*.toml"))

@@ -15,10 +15,9 @@ import pytest
 
 from rehearsal import scale
 from rehearsal.simulator.errors import MissingOptional, PlanError
-from rehearsal.simulator.scaling import predicting
-from rehearsal.simulator.sweeping import cores, kept
-from rehearsal.simulator.sweeping.clusters import NoCluster
-from rehearsal.simulator.sweeping.cores import Cores
+from rehearsal.simulator.prediction.sweeping import cores, kept, predicting
+from rehearsal.simulator.prediction.sweeping.clusters import NoCluster
+from rehearsal.simulator.prediction.sweeping.cores import Cores
 from tests.laws.small_plans import plan
 
 OVER = {"batch.micro": [1, 2], "parallelism.tensor": [1, 2, 3, 4]}
@@ -26,8 +25,8 @@ LAYERS = "model.layers"
 KILLED = """""
 import sys
 from rehearsal import scale
-from rehearsal.simulator.scaling import predicting
-from rehearsal.simulator.sweeping import kept
+from rehearsal.simulator.prediction.sweeping import predicting
+from rehearsal.simulator.prediction.sweeping import kept
 from tests.simulator.test_sweeping import LAYERS, small
 kept._PATIENCE = 0
 scale(small(), {LAYERS: list(range(4, 4000, 4))})

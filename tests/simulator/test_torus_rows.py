@@ -6,8 +6,8 @@ from math import prod
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.mapping.grids import grids
+from rehearsal.simulator.engines.mapping.grids import grids
+from rehearsal.simulator.prediction.step.job import prepare
 from tests.conftest import only_links
 from tests.laws.small_plans import networked
 

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.reporting.trace import trace_events, write_trace
+from rehearsal.simulator.output.reporting.trace import trace_events, write_trace
 from tests.laws.small_plans import networked, plan
 
 

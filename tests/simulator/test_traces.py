@@ -6,8 +6,8 @@ import json
 import pytest
 
 from rehearsal import Plan, PlanError, compare_trace
-from rehearsal.simulator.traces.intervals import Covered, exposed
-from rehearsal.simulator.traces.reading import read_trace
+from rehearsal.simulator.analyses.traces.intervals import Covered, exposed
+from rehearsal.simulator.analyses.traces.reading import read_trace
 
 PLAN = {
     "model": {"family": "mlp", "widths": [512, 1024, 10]},

@@ -6,12 +6,12 @@ import pytest
 
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cli import main
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.table import TABLE
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.network import Traffic
-from rehearsal.simulator.reporting.report import text_report
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from tests.conftest import only_links

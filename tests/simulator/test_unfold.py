@@ -2,8 +2,15 @@
 
 from rehearsal.models.work import memory_work
 from rehearsal.simulator.lowering.unfold import unfold
-from rehearsal.simulator.mesh import Degrees
-from rehearsal.simulator.workload import Body, Message, Op, Repeat, Role, Workload
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    Message,
+    Op,
+    Repeat,
+    Role,
+    Workload,
+)
 
 KERNEL = memory_work("kernel", 1.0)
 FOLDED = (Role(0, 0, 0, 4), Role(0, 1, 0, 4))

@@ -2,8 +2,10 @@
 
 import pytest
 
-from rehearsal.simulator.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.collective_benchmark.result import predict_collective
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.collective_benchmark.result import (
+    predict_collective,
+)
 from rehearsal.topologies.profile_file import load_profile
 
 GIB = "1 GiB"

@@ -5,9 +5,9 @@ from hypothesis import given, settings
 
 from rehearsal.models.work import Work
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.results.utilization import hardware_flop, model_flop
-from rehearsal.simulator.workload import Beside, flatten
+from rehearsal.simulator.prediction.results.utilization import hardware_flop, model_flop
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.primitives.workload import Beside, flatten
 from tests.laws.small_plans import plan, plans
 
 

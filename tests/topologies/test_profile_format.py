@@ -8,7 +8,7 @@ import pytest
 
 from rehearsal import Plan
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.reporting.notes import profile_notes
+from rehearsal.simulator.output.reporting.notes import profile_notes
 from rehearsal.topologies.profile_file import (
     PROFILES,
     UnknownProfileError,

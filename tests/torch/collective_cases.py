@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from rehearsal.calibration.torch_engine.collectives import Peers, perform
-from rehearsal.simulator.collectives import TABLE, Options
+from rehearsal.simulator.cost_models.collectives import TABLE, Options
 
 WORLD = 8
 BLOCK = 840  # elements: 1 … 8 divide it, so blocks are equal everywhere

@@ -10,8 +10,8 @@ from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.reference import reference
 from rehearsal.calibration.torch_engine.task import assign
 from rehearsal.calibration.torch_engine.training import train
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 
 TRAINING = """
 [training]

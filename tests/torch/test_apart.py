@@ -56,8 +56,8 @@ from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.job import prepare  # noqa: E402
-from rehearsal.simulator.runs.exchanged import period_of  # noqa: E402
+from rehearsal.simulator.prediction.runs.exchanged import period_of  # noqa: E402
+from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 
 ROUNDING = 5e-6
 WARM_UP = 2  # steps at least, in which torch settles its buckets

@@ -17,7 +17,7 @@ from rehearsal.calibration.studies.real_curves import real_curve
 from rehearsal.calibration.torch_engine.processes.slots import slots
 from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.running import as_run
-from rehearsal.simulator.plans.tables.value_types import Scheme
+from rehearsal.simulator.planning.tables.value_types import Scheme
 
 
 def rows(name):

@@ -16,7 +16,7 @@ from rehearsal.calibration.torch_engine.reference import deviation, reference  #
 from rehearsal.calibration.torch_engine.task import assign, num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.training import train  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.job import prepare  # noqa: E402
+from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 
 ROUNDING = 5e-6  # as in test_splits
 WARM_UP, STEPS = 1, 1

@@ -13,7 +13,7 @@ from test_verbs import called
 from rehearsal import simulate
 from rehearsal.calibration.torch_engine.reference import deviation
 from rehearsal.calibration.torch_engine.task import ledger_of
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 ROOT = Path(__file__).parents[2]
 PLAN = ROOT / "plans" / "gpt-small-2cpu.toml"

@@ -5,8 +5,8 @@ from itertools import pairwise
 
 import pytest
 
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 
 pytest.importorskip("torch.distributed.fsdp")
 

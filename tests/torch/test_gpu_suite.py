@@ -22,7 +22,7 @@ from rehearsal.calibration.machine.study import plan_of  # noqa: E402
 from rehearsal.calibration.machine.sweep import Sweep  # noqa: E402
 from rehearsal.models.work import Share  # noqa: E402
 from rehearsal.simulator.cli.commands import cli  # noqa: E402
-from rehearsal.simulator.plan import Plan  # noqa: E402
+from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.pricing.measured_kernels import measured_time  # noqa: E402
 from rehearsal.topologies.profile_file import load_profile  # noqa: E402
 

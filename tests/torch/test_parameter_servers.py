@@ -21,7 +21,7 @@ from rehearsal.calibration.torch_engine.processes.slots import host_slots, slots
 from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
 from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
-from rehearsal.simulator.job import prepare  # noqa: E402
+from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 from rehearsal.simulator.pricing.servers import busy_servers, variables  # noqa: E402
 
 ROUNDING = 5e-6  # as in test_splits

@@ -15,7 +15,7 @@ from torch import Tensor  # noqa: E402
 from worlds import launch  # noqa: E402
 
 from rehearsal.calibration.torch_engine.collectives import Peers, perform  # noqa: E402
-from rehearsal.simulator.collectives import TABLE  # noqa: E402
+from rehearsal.simulator.cost_models.collectives import TABLE  # noqa: E402
 
 
 @pytest.fixture(scope="module")

@@ -9,8 +9,8 @@ from test_modules import step  # noqa: E402
 
 from rehearsal.calibration.modules import build  # noqa: E402
 from rehearsal.calibration.torch_engine.building import drop  # noqa: E402
-from rehearsal.simulator.job import prepare  # noqa: E402
-from rehearsal.simulator.results.utilization import hardware_flop  # noqa: E402
+from rehearsal.simulator.prediction.results.utilization import hardware_flop  # noqa: E402
+from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 
 SHARED = {"model__shared_experts": 1}
 FLASH = {"model__attention": "flash"}

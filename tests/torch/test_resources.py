@@ -10,8 +10,8 @@ from test_verbs import called, plan_file  # noqa: E402, F401 - a fixture
 from rehearsal.calibration.torch_engine.processes import resources  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.fork_client import fork_client  # noqa: E402
 from rehearsal.simulator.errors import Infeasible  # noqa: E402
-from rehearsal.simulator.job import prepare  # noqa: E402
-from rehearsal.simulator.memory.peak import memory  # noqa: E402
+from rehearsal.simulator.prediction.memory.peak import memory  # noqa: E402
+from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 
 MIB = 2**20
 

@@ -25,7 +25,7 @@ from rehearsal.calibration.torch_engine.errors import RankError
 from rehearsal.calibration.torch_engine.processes.slots import slots
 from rehearsal.calibration.torch_engine.processes.world import World
 from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.simulator.plans.text.dumping import toml_value
+from rehearsal.simulator.planning.text.dumping import toml_value
 
 pytestmark = needs_emulation
 
@@ -109,8 +109,8 @@ PARENT = """
 import signal, sys
 from pathlib import Path
 from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
+from rehearsal.simulator.planning.plan import Plan
 
 def begun(network, world):
     from contextlib import nullcontext

@@ -9,7 +9,7 @@ from timed_plans import WIDTH, job_of, needs_emulation
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.timed.program import expected_bytes, programs
 from rehearsal.calibration.torch_engine.timed.running import run_timed
-from rehearsal.simulator.results.metrics import ledger
+from rehearsal.simulator.prediction.results.metrics import ledger
 
 GRADIENTS = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
 PIPELINE = {"parallelism": {"pipeline": 3}, "count": 4}

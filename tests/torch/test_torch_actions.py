@@ -7,7 +7,7 @@ import pytest
 pytest.importorskip("torch.distributed.pipelining")
 
 from rehearsal.calibration.torch_engine.splits.torch_actions import torch_rows, ways_of
-from rehearsal.simulator.schedules.table import SCHEDULES, schedule
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
 
 PIPELINE = 4
 

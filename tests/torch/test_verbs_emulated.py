@@ -9,7 +9,7 @@ pytest.importorskip("torch.distributed")
 from test_verbs import called
 from timed_plans import WIDTH, mapping, needs_emulation
 
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 GRADIENTS = 4 * 6 * (WIDTH * WIDTH + WIDTH)  # six layers of fp32, with biases
 EMULATED = ["--network", "emulated", "--steps", "1", "--json"]

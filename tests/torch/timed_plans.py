@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rehearsal.calibration.emulation.machine import abilities
-from rehearsal.simulator.job import prepare
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.step.job import prepare
 
 needs_emulation = pytest.mark.skipif(
     bool(abilities().reason) or not abilities().has_fair,

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import combinations
+from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.units import BytesPerSecond

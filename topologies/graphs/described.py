@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import combinations
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.network import Cable, wired
 from rehearsal.topologies.graphs.nodes import Node
 from rehearsal.topologies.node_files.inside import (

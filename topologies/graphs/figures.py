@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from rehearsal.records import dataclass, replace
 from rehearsal.topologies.graphs.bisection import bisection
 from rehearsal.topologies.graphs.network import CutError, Network
 from rehearsal.topologies.graphs.paths import UNREACHED, block_size, distances, moves

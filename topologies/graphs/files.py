@@ -18,11 +18,11 @@ import io
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from xml.etree.ElementTree import ParseError
 
-from rehearsal.records import NamedTuple, replace
 from rehearsal.topologies.graphs.network import Cable, GraphError, Network, wired
 from rehearsal.topologies.graphs.random_graphs import is_connected
 from rehearsal.topologies.graphs.speeds import speed

@@ -7,9 +7,10 @@ from thousands of destinations is most of what it would cost. The answers are th
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand
 from rehearsal.topologies.graphs.paths import Moves
 from rehearsal.topologies.graphs.walking import Spread, Step, first_of_each, hashed

@@ -11,11 +11,11 @@ on: tiers, the shape of a grid, and a worst even cut where one is known.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
+from dataclasses import dataclass, field, fields, replace
+from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.records import NamedTuple, dataclass, field, replace
 from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 

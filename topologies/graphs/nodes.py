@@ -11,11 +11,11 @@ sockets, where drivers may copy through host memory instead.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand
 from rehearsal.topologies.graphs.network import GraphError, Network
 from rehearsal.topologies.graphs.paths import UNREACHED, distances, moves

@@ -7,9 +7,10 @@ run breadth first from the destinations backwards, a whole frontier at a time.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import numpy as np
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.graphs.arrays import (
     Booleans,
     Floats,

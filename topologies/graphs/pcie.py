@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import combinations
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.graphs.network import Cable, require, wired
 from rehearsal.topologies.graphs.nodes import Node
 from rehearsal.topologies.units import BytesPerSecond, Seconds

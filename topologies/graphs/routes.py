@@ -10,12 +10,12 @@ every hop one of the next links by a hash of the pair, as real ECMP does.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Literal, get_args
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
 from rehearsal.topologies.graphs.dimension_order import dimension_order
 from rehearsal.topologies.graphs.near import near_steps

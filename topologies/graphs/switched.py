@@ -6,9 +6,9 @@ oversubscription makes them: downlink ÷ uplink of each switch, summed over its 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 
-from rehearsal.records import replace
 from rehearsal.topologies.graphs.network import Cable, Network, require, wired
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.records import dataclass
 from rehearsal.topologies.graphs.arrays import Floats
 from rehearsal.topologies.graphs.figures import figures
 from rehearsal.topologies.graphs.network import CutError, Network

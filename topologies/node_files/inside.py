@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import BytesPerSecond
 
 Matrix = tuple[tuple[int, ...], ...]

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.node_files.inside import (
     DISTANCES,
     MOST_ENDS,

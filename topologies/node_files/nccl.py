@@ -5,9 +5,9 @@ Source: which attributes mean what, NVIDIA nccl, src/graph/xml.cc and topo.cc.
 
 from __future__ import annotations
 
+from typing import NamedTuple
 from xml.etree.ElementTree import Element, ParseError, fromstring
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.node_files.inside import (
     MOST_ENDS,
     PHB,

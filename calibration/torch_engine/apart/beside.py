@@ -1,4 +1,4 @@
-"""AD-PSGD for real; `simulator/runs/schemes/gossip.py` has the scheme.
+"""AD-PSGD for real; `simulator/prediction/runs/schemes/gossip.py` has the scheme.
 
 Beside its steps, a worker with an odd number asks one neighbour after the other for its
 parameters, gives its own, and both go on from the mean. Those with even numbers answer,
@@ -23,8 +23,8 @@ from rehearsal.calibration.torch_engine.apart.lines import Line, make_line
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.processes.failures import is_lost
 from rehearsal.calibration.torch_engine.recording import Recorder
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.runs.neighbors import neighbors_of
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.neighbors import neighbors_of
 
 
 class Beside:

@@ -12,12 +12,11 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zipfile import BadZipFile
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 if TYPE_CHECKING:
     import numpy as np

@@ -1,7 +1,7 @@
 """Copies of each server's part on other servers, which follow it beside all else.
 
 After an update a server sends its part as it is; what changes meanwhile goes with the
-next message. `simulator/runs/schemes/project_adam.py` has the scheme.
+next message. `simulator/prediction/runs/schemes/project_adam.py` has the scheme.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Condition
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,8 +17,7 @@ import torch.distributed as dist
 from rehearsal.calibration.torch_engine.apart.lines import Line, make_line
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.parameter_servers.processes import places_of
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 class CopyLines(NamedTuple):

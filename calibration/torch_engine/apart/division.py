@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import pairwise
+from typing import NamedTuple
 
 import torch
 
 from rehearsal.calibration.torch_engine.apart.pieces import pieces_of
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 Run = tuple[int, int]
 """Where numbers that follow each other begin and end in the row."""

@@ -21,8 +21,8 @@ from rehearsal.calibration.torch_engine.apart.served import (
 )
 from rehearsal.calibration.torch_engine.apart.vectors import Vectors
 from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 
 def exchange_of(

@@ -1,4 +1,4 @@
-"""Means with neighbours for real; `simulator/runs/schemes/gossip.py` has the schemes.
+"""Means with neighbours for real; `prediction/runs/schemes/gossip.py` has the schemes.
 
 After a step a worker sends its parameters to some others, receives theirs and goes on
 from the mean. Weights are such that the mean of all workers stays what it is.
@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.exchange import read, write
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.runs.neighbors import (
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.neighbors import (
     gossip_rounds,
     mean_weight,
     neighbors_of,

@@ -2,7 +2,7 @@
 
 When the last gradient of a layer is there, the optimizer steps this layer, whose mean
 then begins. It is waited for where the next forward pass comes to the layer.
-`simulator/runs/pieces.py` has the order in which layers are due.
+`simulator/prediction/runs/pieces.py` has the order in which layers are due.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.means import Means
 from rehearsal.calibration.torch_engine.apart.states import Moved
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 
 class LayerMeans:

@@ -7,7 +7,7 @@ pulls, in three numbers that no ledger counts; a server says when a push is appl
 from __future__ import annotations
 
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,8 +17,7 @@ from rehearsal.calibration.torch_engine.apart.plans import devices_each
 from rehearsal.calibration.torch_engine.building import FORMATS
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.parameter_servers.processes import places_of
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 PUSH, PULL, WAIT, MEET, TAKE, ANSWER, STATES, END = range(8)
 """What a worker asks for: to take numbers, to send parameters, to answer when others

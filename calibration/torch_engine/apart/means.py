@@ -1,4 +1,4 @@
-"""Local SGD and DiLoCo for real; `simulator/runs/schemes/periodic_means.py` has both.
+"""Local SGD and DiLoCo for real; `prediction/runs/schemes/periodic_means.py` has both.
 
 Each fragment has common parameters, which all workers know. They take an outer step
 along the mean of what workers have changed, and every worker goes on from there. Under
@@ -11,6 +11,7 @@ Source: Douillard et al., arXiv:2311.08105, for DiLoCo's outer step; what is kep
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,10 +19,9 @@ from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.exchange import Exchange, read, write
 from rehearsal.calibration.torch_engine.apart.states import Moved
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.plans.tables.value_types import Scheme
-from rehearsal.simulator.runs.exchanged import in_step, period_of
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.value_types import Scheme
+from rehearsal.simulator.prediction.runs.exchanged import in_step, period_of
 
 _KEPT = 0.5  # of what a worker has learnt while a mean was on its way
 _PAYLOADS = {"fp32": torch.float32, "fp16": torch.float16}

@@ -19,8 +19,8 @@ from rehearsal.calibration.torch_engine.apart.lines import Line, make_line
 from rehearsal.calibration.torch_engine.apart.served import ELASTICITY
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.processes.failures import is_lost
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.runs.neighbors import linked, neighbors_of
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.neighbors import linked, neighbors_of
 
 
 class AmongNeighbors:

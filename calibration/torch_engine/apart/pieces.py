@@ -6,12 +6,12 @@ Every operator is kept by one server, so that no vector is sent twice.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Linear
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.pricing.servers import assigned, variables
 
 

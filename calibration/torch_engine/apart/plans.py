@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.workers import threads_on, workers_on
-from rehearsal.simulator.runs.exchanged import asks_servers
-from rehearsal.simulator.runs.own_steps import EVEN, worker_plan
-from rehearsal.simulator.runs.schemes.table import SCHEMES
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.workers import threads_on, workers_on
+from rehearsal.simulator.prediction.runs.exchanged import asks_servers
+from rehearsal.simulator.prediction.runs.own_steps import EVEN, worker_plan
+from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 _BEYOND = "is simulated, but not run yet"
 _WIDE = ("fp32", "fp16")  # payloads that gloo and NCCL add up

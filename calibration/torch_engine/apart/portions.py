@@ -1,4 +1,4 @@
-"""Sandblaster for real; `simulator/runs/schemes/sandblaster.py` has the scheme.
+"""Sandblaster for real; `prediction/runs/schemes/sandblaster.py` has the scheme.
 
 The first server is the coordinator, too: it knows which portions of a batch are out. A
 replica that comes second with a portion finds that out when it has computed it.
@@ -11,13 +11,13 @@ from functools import partial
 from typing import Any
 
 import torch
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.apart.exchange import read, write
 from rehearsal.calibration.torch_engine.apart.served import gradients_of
 from rehearsal.calibration.torch_engine.apart.worker import Apart
 from rehearsal.calibration.torch_engine.batches import cut, in_format, whole_batch
 from rehearsal.calibration.torch_engine.building import FORMATS
-from rehearsal.records import override
 
 
 class Replica(Apart):

@@ -1,6 +1,6 @@
 """What servers decide: which pushes count, when they update, and who has to wait.
 
-`simulator/runs/schemes/` has the schemes. Nobody is waited for who has ended, or who
+`prediction/runs/schemes/` has the schemes. Nobody is waited for who has ended, or who
 waits for all others between two periods.
 """
 
@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import time
 
-from rehearsal.records import override
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
+from typing_extensions import override
+
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.topologies.units import Seconds
 
 

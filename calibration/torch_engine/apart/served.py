@@ -1,6 +1,6 @@
 """Workers that push to servers and pull from them, for real, each in its own time.
 
-`simulator/runs/schemes/asynchronous.py` and `elastic_averaging.py` have the schemes.
+`prediction/runs/schemes/asynchronous.py` and `elastic_averaging.py` have the schemes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.exchange import read, write
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 ELASTICITY = 0.9  # by which the centre is drawn to all workers together
 

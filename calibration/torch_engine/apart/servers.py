@@ -49,7 +49,7 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.processes.failures import is_lost
 from rehearsal.calibration.torch_engine.task import Assignment, Report
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 class Server:

@@ -1,4 +1,4 @@
-"""HOGWILD! for real; `simulator/runs/schemes/hogwild.py` has the scheme.
+"""HOGWILD! for real; `simulator/prediction/runs/schemes/hogwild.py` has the scheme.
 
 What it calls threads are processes here, as Python lets one thread compute at a time:
 their weights are one piece of memory all the same, which each changes in place.
@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.exchange import read
-from rehearsal.simulator.plans.tables.value_types import Writes
+from rehearsal.simulator.planning.tables.value_types import Writes
 
 _MEMORY = Path("/dev/shm")  # noqa: S108 - in memory, where there is such a folder
 

@@ -7,15 +7,15 @@ waits until its step should be over.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from itertools import islice
 
 from rehearsal.calibration.torch_engine.task import Assignment
-from rehearsal.records import replace
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.runs.schemes.asynchronous_diloco import own_periods
-from rehearsal.simulator.runs.simulate import setting_of
-from rehearsal.simulator.runs.step_times import own_time
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import own_periods
+from rehearsal.simulator.prediction.runs.simulate import setting_of
+from rehearsal.simulator.prediction.runs.step_times import own_time
 from rehearsal.topologies.units import Count, Seconds
 
 _FREE = {

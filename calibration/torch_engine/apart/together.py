@@ -9,13 +9,13 @@ from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.lines import Lines
 from rehearsal.calibration.torch_engine.apart.plans import devices_each
 from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.records import override
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 def make_words(whole: Plan, groups: Groups) -> dist.ProcessGroup | None:

@@ -14,8 +14,8 @@ from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.processes.rank import Member
 from rehearsal.calibration.torch_engine.task import Assignment, Report
 from rehearsal.calibration.torch_engine.training import choose_device, measure
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.runs.exchanged import asks_servers
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.runs.exchanged import asks_servers
 
 
 def train_apart(task: Assignment, whole: Plan, member: Member) -> Report:

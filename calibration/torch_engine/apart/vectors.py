@@ -1,4 +1,4 @@
-"""Project Adam's machines for real; `simulator/runs/schemes/project_adam.py` has them.
+"""Project Adam's machines for real; `prediction/runs/schemes/project_adam.py` has them.
 
 Of a matrix they push its inputs and the errors behind it; see `pieces`.
 """
@@ -19,7 +19,7 @@ from rehearsal.calibration.torch_engine.apart.exchange import write
 from rehearsal.calibration.torch_engine.apart.pieces import Piece, pieces_of
 from rehearsal.calibration.torch_engine.apart.served import gradients_of
 from rehearsal.calibration.torch_engine.parameter_servers.processes import places_of
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 
 class Vectors:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from itertools import cycle
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.apart.beside import Beside
 from rehearsal.calibration.torch_engine.apart.checkpoint import Checkpoint, save
@@ -41,9 +43,8 @@ from rehearsal.calibration.torch_engine.task import Assignment, Report, Spans
 from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.trained_parameters import trained_parameters
 from rehearsal.calibration.torch_engine.training import Trainer
-from rehearsal.records import override, replace
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.runs.exchanged import period_of
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.runs.exchanged import period_of
 from rehearsal.topologies.units import Seconds
 
 _PERIOD, _DYNAMIC = "synchronization.period", "synchronization.dynamic_steps"

@@ -1,6 +1,6 @@
 """Collectives for real: the sends that the simulator prices, with tensors in them.
 
-There is no algorithm here. `rehearsal.simulator.collectives.TABLE` says who sends which
+There is no algorithm here. `collectives.TABLE` says who sends which
 blocks to whom; `carry_out` makes them point-to-point operations of torch, and
 `patterns` says where the blocks of each pattern begin and end.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
@@ -11,7 +12,6 @@ from torch import Tensor
 
 from rehearsal.calibration.torch_engine.collectives.parts import Part, Turn
 from rehearsal.calibration.torch_engine.collectives.peers import Peers
-from rehearsal.records import dataclass
 
 
 def carry_out(turns: Sequence[Turn], blocks: Sequence[Tensor], peers: Peers) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives.algorithm import Algorithm
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.rounds import NO_BLOCK, Step
+from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK, Step
 from rehearsal.topologies.units import Bytes
 
 

@@ -30,9 +30,9 @@ from torch import Tensor
 from rehearsal.calibration.torch_engine.collectives.execution import carry_out, cut
 from rehearsal.calibration.torch_engine.collectives.parts import own_part
 from rehearsal.calibration.torch_engine.collectives.peers import Peers
-from rehearsal.simulator.collectives.algorithm import Algorithm
-from rehearsal.simulator.collectives.options import DEFAULTS, Options
-from rehearsal.simulator.collectives.rounds import Step
+from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm
+from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
+from rehearsal.simulator.cost_models.collectives.rounds import Step
 
 
 def perform(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
 from torch import Tensor, distributed
 from torch.distributed import ProcessGroup
 
-from rehearsal.records import dataclass, field
 from rehearsal.topologies.units import Bytes, Seconds
 
 

@@ -6,6 +6,7 @@ what does not fill a batch is left out.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +22,6 @@ from rehearsal.models.samples import (
     rows_and_classes,
     sample_shape,
 )
-from rehearsal.records import replace
 from rehearsal.simulator.errors import PlanError
 from rehearsal.topologies.units import Count
 

@@ -8,6 +8,7 @@ divided by 255; nothing else is done to a sample, and none is resized.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from rehearsal.calibration.torch_engine.data.faults import data_fault
-from rehearsal.records import dataclass
 from rehearsal.simulator.errors import Fault, MissingOptional
 
 Array = np.ndarray[Any, np.dtype[Any]]

@@ -9,13 +9,13 @@ Source: the raw format is that of nanoGPT's `data/*/prepare.py` (from memory).
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from rehearsal.calibration.torch_engine.data.faults import data_fault
-from rehearsal.records import dataclass
 from rehearsal.simulator.errors import Fault
 from rehearsal.topologies.units import Count
 

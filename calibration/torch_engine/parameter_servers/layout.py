@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import torch
@@ -26,9 +27,8 @@ from rehearsal.calibration.torch_engine.parameter_servers.processes import (
 )
 from rehearsal.calibration.torch_engine.splits.bucket_hooks import filled_by_tensors
 from rehearsal.calibration.torch_engine.task import Assignment
-from rehearsal.records import dataclass
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_pulled_first
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes, Seconds
 
 

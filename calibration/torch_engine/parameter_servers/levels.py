@@ -8,6 +8,7 @@ sends are those of the rows `push` and `pull` of the table of collectives.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,9 +22,8 @@ from rehearsal.calibration.torch_engine.parameter_servers.pieces import (
     picked,
     put,
 )
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives import TABLE, Options
-from rehearsal.simulator.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.collectives import TABLE, Options
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
 
 
 class Level(NamedTuple):

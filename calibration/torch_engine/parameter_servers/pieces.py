@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from rehearsal.calibration.modules import LayerModule, Part
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.pricing.servers import assigned
 
 

@@ -7,10 +7,11 @@ themselves keep and update what they add, and there is none.
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
+
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.runs.exchanged import asks_servers
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.runs.exchanged import asks_servers
 
 
 class Places(NamedTuple):

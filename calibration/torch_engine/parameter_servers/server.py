@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.parameter_servers.pieces import Piece, Pieces
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count
 
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Seconds
 
 _LATE = ("timed out", "timeout", "timedout")

@@ -11,11 +11,11 @@ import pickle
 import traceback
 import warnings
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass
 from rehearsal.topologies.units import Seconds
 
 

@@ -16,6 +16,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 from runpy import run_path
+from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.parameter_servers.processes import (
@@ -23,13 +24,12 @@ from rehearsal.calibration.torch_engine.parameter_servers.processes import (
     places_of,
 )
 from rehearsal.calibration.torch_engine.task import Device
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.job import Job
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.memory.peak import memory
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.peak import memory
+from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.units import Bytes, Count, format_quantity, parse_quantity
 
 _PROCESS: Bytes = parse_quantity("127 MiB", "B")

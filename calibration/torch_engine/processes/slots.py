@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.calibration.emulation.namespace_entry import Entrance
-from rehearsal.records import NamedTuple
 
 if TYPE_CHECKING:
     from rehearsal.calibration.emulation.network import EmulatedNetwork

@@ -18,7 +18,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from rehearsal.calibration.torch_engine.errors import RankError, RunError
 from rehearsal.calibration.torch_engine.processes.failures import (
@@ -34,7 +34,6 @@ from rehearsal.calibration.torch_engine.processes.fork_client import (
 )
 from rehearsal.calibration.torch_engine.processes.rank import Session, Task
 from rehearsal.calibration.torch_engine.processes.slots import Slot
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Seconds
 
 _AFTER: Seconds = 1.0  # for other ranks to say what they see of a failure

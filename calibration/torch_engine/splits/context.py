@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
+from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import Flash, HeadTensors
@@ -25,7 +26,6 @@ from rehearsal.calibration.torch_engine.splits.gathering import (
     gathered,
 )
 from rehearsal.calibration.torch_engine.splits.ring_attention import AroundRing, Ring
-from rehearsal.records import override
 
 
 def places(tokens: int, ranks: int, *, is_balanced: bool) -> list[Tensor]:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
+from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.products import Matrix
@@ -22,7 +23,6 @@ from rehearsal.calibration.torch_engine.splits.gathering import (
     begin_scattering,
     gathered,
 )
-from rehearsal.records import override
 
 
 def divide_neurons(layers: list[LayerModule], group: dist.ProcessGroup) -> None:

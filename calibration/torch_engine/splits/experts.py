@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -26,7 +27,6 @@ from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.pointwise import Combine, Dispatch, Gated, Route
 from rehearsal.calibration.modules.products import Experts, Routes
 from rehearsal.models.operators import Split
-from rehearsal.records import NamedTuple
 
 _FEATURES = {Split.COLUMN: 2, Split.ROW: 1}  # of experts x inner x columns
 

@@ -7,7 +7,7 @@ are averaged after the passes, a message a layer.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -16,9 +16,8 @@ from torch.distributed.tensor import Shard
 
 from rehearsal.calibration.modules import LayerModule, Part
 from rehearsal.calibration.modules.products import Experts
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.plans.tables.index import ParallelismSection
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.tables.index import ParallelismSection
 
 
 class Apart(NamedTuple):

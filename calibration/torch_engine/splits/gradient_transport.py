@@ -23,8 +23,8 @@ from torch.futures import Future
 
 from rehearsal.calibration.torch_engine.collectives import Peers, perform
 from rehearsal.calibration.torch_engine.task import Span
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.mapping.traffic_builder import Arrangement
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.mapping.traffic_builder import Arrangement
 from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:

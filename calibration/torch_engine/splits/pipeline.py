@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from torch.distributed.pipelining import PipelineStage
 from torch.distributed.pipelining.schedules import _PipelineScheduleRuntime
 from torch.nn.parallel import DistributedDataParallel
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.splits.torch_actions import (
     Ways,
     torch_rows,
     ways_of,
 )
-from rehearsal.records import override
-from rehearsal.simulator.schedules.actions import Schedule
+from rehearsal.simulator.primitives.schedules.actions import Schedule
 
 
 def pipeline(  # noqa: PLR0913 - what a pipeline is made of

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from rehearsal.calibration.torch_engine.splits.gradient_transport import (
     GradientTransport,
 )
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import Bytes, number_in
 
 

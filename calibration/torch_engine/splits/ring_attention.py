@@ -9,14 +9,13 @@ Source: Liu et al., Ring Attention, arXiv:2310.01889, section 3 (from memory).
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.autograd.function import once_differentiable
-
-from rehearsal.records import NamedTuple, override
+from typing_extensions import override
 
 
 class Ring(NamedTuple):

@@ -11,19 +11,20 @@ Labels of all samples are on every replica, and are not sent.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
+from typing_extensions import override
 
 from rehearsal.calibration.torch_engine.splits.gathering import (
     begin_gathering,
     begin_scattering,
 )
-from rehearsal.records import NamedTuple, dataclass, override
-from rehearsal.simulator.plans.tables.value_types import DenseScheme
+from rehearsal.simulator.planning.tables.value_types import DenseScheme
 from rehearsal.topologies.units import Count
 
 Loss = Callable[[Any, Any], Tensor]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -12,7 +12,6 @@ from torch.distributed.tensor import DTensor
 from torch.futures import Future
 
 from rehearsal.calibration.torch_engine.splits.replicas import Copies, summed
-from rehearsal.records import NamedTuple
 
 
 def local_of(tensor: torch.Tensor) -> torch.Tensor:

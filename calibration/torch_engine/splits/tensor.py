@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
@@ -28,7 +28,6 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.operators import Embedding, Split
-from rehearsal.records import NamedTuple
 
 _TOKENS = 1  # the dimension of tokens in samples x tokens x features
 

@@ -9,11 +9,11 @@ two ways is nobody's, as torch takes neighbours by number for neighbours.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from torch.distributed.pipelining.schedules import _Action
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.schedules.actions import Action, Kind, Row, Schedule
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row, Schedule
 
 Rows = dict[int, list[_Action]]
 

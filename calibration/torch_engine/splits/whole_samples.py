@@ -13,13 +13,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.autograd.function import once_differentiable
+from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.torch_engine.splits.gathering import (
     begin_scattering,
     gathered,
 )
-from rehearsal.records import override
 
 
 def keep_whole(

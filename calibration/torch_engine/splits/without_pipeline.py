@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.nn.parallel import DistributedDataParallel
 
-from rehearsal.simulator.schedules.actions import Row
+from rehearsal.simulator.primitives.schedules.actions import Row
 
 Loss = Callable[[Any, Any], Tensor]
 

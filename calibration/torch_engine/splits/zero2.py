@@ -14,6 +14,7 @@ Source: Rajbhandari et al., arXiv:1910.02054, section 5.2.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -25,9 +26,8 @@ from rehearsal.calibration.torch_engine.building import FORMATS, Stage, layers_o
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.splits.bucket_hooks import BucketHooks
-from rehearsal.records import dataclass
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count
 
 

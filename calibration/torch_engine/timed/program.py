@@ -7,13 +7,13 @@ send, and are refused.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.job import Job
-from rehearsal.simulator.mapping.traffic_builder import Arrangement
-from rehearsal.simulator.workload import Axis, Op, Pattern, Stream
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.mapping.traffic_builder import Arrangement
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.primitives.workload import Axis, Op, Pattern, Stream
 from rehearsal.topologies.units import Bytes, Seconds
 
 Own = tuple[int, ...]

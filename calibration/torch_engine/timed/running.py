@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from statistics import median
+from typing import NamedTuple
 
 from rehearsal.calibration.emulation.network import EmulatedNetwork
 from rehearsal.calibration.emulation.shape import Shape
@@ -16,13 +17,12 @@ from rehearsal.calibration.torch_engine.processes.slots import in_hosts
 from rehearsal.calibration.torch_engine.processes.world import Limits, World
 from rehearsal.calibration.torch_engine.timed.program import Kind, programs
 from rehearsal.calibration.torch_engine.timed.task import Walked, walk
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.job import Job
-from rehearsal.simulator.plans.hardware import build_cluster
-from rehearsal.simulator.plans.machine_graph import Rates, build_wiring
-from rehearsal.simulator.plans.tables.cluster import ClusterSection
-from rehearsal.simulator.results.metrics import LedgerRow
-from rehearsal.simulator.results.timeline import Span, Timeline
+from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.machine_graph import Rates, build_wiring
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.results.timeline import Span, Timeline
+from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import distributed
@@ -15,8 +16,7 @@ from rehearsal.calibration.torch_engine.timed.walking import (
     Walker,
     stream_groups,
 )
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.workload import Stream
+from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 _LEAD: Seconds = 0.02  # from the agreement on a moment to that moment

@@ -16,10 +16,11 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, distributed
@@ -34,9 +35,8 @@ from rehearsal.calibration.torch_engine.timed.program import (
     Program,
     Receive,
 )
-from rehearsal.records import NamedTuple, dataclass, field
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.workload import Stream
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Seconds
 
 _ELEMENT = 4  # bytes of a number, as summed

@@ -28,13 +28,14 @@ Source: torchtitan, `parallelisms/parallelize_llama.py`, December 2024 (`_save_l
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.work import Share
-from rehearsal.records import NamedTuple, replace
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.experts import loaded
 from rehearsal.topologies.units import Bytes
 

@@ -23,14 +23,20 @@ arXiv:2407.21783, section 3.3.2, and AttnFuncWithCPAndKVAllGather of the same fi
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from rehearsal.models.context import Square, ring_squares, whole_square
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share, Work
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.costs.elementwise import is_any_above_one
-from rehearsal.simulator.plans.tables.value_types import ContextMethod
-from rehearsal.simulator.workload import Beside, Item, Message, Pattern, Repeat
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
+from rehearsal.simulator.planning.tables.value_types import ContextMethod
+from rehearsal.simulator.primitives.workload import (
+    Beside,
+    Item,
+    Message,
+    Pattern,
+    Repeat,
+)
 from rehearsal.topologies.units import Bytes
 
 

@@ -26,10 +26,10 @@ memory; streams, TransformerEngine v0.8, pytorch/csrc/comm_gemm_overlap.h
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.records import replace
-from rehearsal.simulator.workload import Beside, Item, Message
+from rehearsal.simulator.primitives.workload import Beside, Item, Message
 
 Product = Callable[[Share], tuple[Work, ...]]
 

@@ -33,10 +33,10 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Embedding, Operator, Split
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.lowering.layers.tensors import operator_tensors
-from rehearsal.simulator.workload import Item, Message, Pattern
+from rehearsal.simulator.primitives.workload import Item, Message, Pattern
 from rehearsal.topologies.units import Bytes, Ratio
 
 _Parts = tuple[list[Item], tuple[Work, ...]]

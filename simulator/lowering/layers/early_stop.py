@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from rehearsal.models.mixture import ExpertLinear, TokenExchange
 from rehearsal.models.operators import BatchedProduct, Convolution, Linear, Operator
 from rehearsal.models.work import Share
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 
 _ONE = Share(samples=1)
 

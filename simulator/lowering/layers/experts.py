@@ -51,14 +51,14 @@ section 3.3.3 (from memory).
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from rehearsal.models.mixture import TokenExchange
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Operator
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.records import replace
-from rehearsal.simulator.costs.elementwise import is_any_above_one
-from rehearsal.simulator.workload import Axis, Item, Message, Pattern
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
+from rehearsal.simulator.primitives.workload import Axis, Item, Message, Pattern
 from rehearsal.topologies.units import Bytes
 
 

@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Linear
 from rehearsal.simulator.lowering.stages import Stage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import Message
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import Message
 
 _FORWARD, _BACKWARD = 3, 2
 _SCALE_BYTES = 4

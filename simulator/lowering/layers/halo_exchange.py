@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
 from rehearsal.models.work import Share
-from rehearsal.simulator.workload import Message, Transfer
+from rehearsal.simulator.primitives.workload import Message, Transfer
 
 
 def border(operator: Operator, share: Share) -> Message | None:

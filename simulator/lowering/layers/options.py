@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
+from typing import NamedTuple
+
 from rehearsal.simulator.lowering.layers.context import ContextOptions
 
 

@@ -8,6 +8,7 @@ a grid, in `halo_exchange`; what torch's DTensor sends otherwise, in `dtensor`.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
 
@@ -26,8 +27,7 @@ from rehearsal.models.operators import (
 )
 from rehearsal.models.operators.casts import casts_backward, casts_forward, transposes
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.records import dataclass, replace
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     repeated_operators,
 )
@@ -57,8 +57,8 @@ from rehearsal.simulator.lowering.layers.tensor_split import (
     split_forward,
 )
 from rehearsal.simulator.lowering.stages import local_parameters
-from rehearsal.simulator.plans.tables.value_types import BY_OPERATORS, Recompute
-from rehearsal.simulator.workload import Beside, Item, Message, Repeat
+from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS, Recompute
+from rehearsal.simulator.primitives.workload import Beside, Item, Message, Repeat
 
 _PRODUCTS = ("matrix", "grouped")
 Gradients = tuple[tuple[Item, ...], tuple[Work, ...]]

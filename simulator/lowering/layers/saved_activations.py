@@ -25,7 +25,7 @@ from rehearsal.simulator.lowering.layers.checkpoint_policy import (
 )
 from rehearsal.simulator.lowering.layers.experts import loaded
 from rehearsal.simulator.lowering.layers.shares import input_bytes
-from rehearsal.simulator.plans.tables.value_types import BY_OPERATORS
+from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS
 from rehearsal.topologies.units import Bytes
 
 

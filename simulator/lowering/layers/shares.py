@@ -15,12 +15,13 @@ section 4.2.2, along the tokens; derived above.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rehearsal.models.model import Layer
 from rehearsal.models.work import Share
-from rehearsal.records import replace
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.plans.tables.index import ParallelismSection
-from rehearsal.simulator.workload import Item, Message, Pattern
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.tables.index import ParallelismSection
+from rehearsal.simulator.primitives.workload import Item, Message, Pattern
 from rehearsal.topologies.units import Bytes
 
 

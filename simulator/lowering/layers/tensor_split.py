@@ -25,14 +25,14 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Embedding, Linear, Operator, Split
 from rehearsal.models.work import Share
-from rehearsal.simulator.costs.elementwise import is_any_above_one
+from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.decomposed import (
     gathered_in_chunks,
     scattered_in_chunks,
 )
 from rehearsal.simulator.lowering.layers.dtensor import gathered, narrowed, scattered
 from rehearsal.simulator.lowering.layers.options import PassOptions
-from rehearsal.simulator.workload import Beside, Item, Message, Pattern
+from rehearsal.simulator.primitives.workload import Beside, Item, Message, Pattern
 from rehearsal.topologies.units import Bytes
 
 _LOSS_REDUCTIONS = 3

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import repeat
 from typing import ClassVar
 
-from rehearsal.records import dataclass, override
+from typing_extensions import override
+
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.layers.experts import gradient_sums
 from rehearsal.simulator.lowering.pipeline import Step
@@ -17,9 +19,9 @@ from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.lowering.replicas.whole_replicas import WholeReplicas
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Row
-from rehearsal.simulator.workload import Item
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
+from rehearsal.simulator.primitives.workload import Item
 from rehearsal.topologies.units import Bytes
 
 

@@ -24,15 +24,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.models.model import Layer
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.tensors import layer_tensors
 from rehearsal.simulator.lowering.stages import expert_parameters, layer_parameters
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes, Count
 
 if TYPE_CHECKING:

@@ -14,10 +14,12 @@ PowerSGD then approximates rows of each matrix on each device.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping
-from typing import ClassVar
+from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
+
+from typing_extensions import override
 
 from rehearsal.models.work import Work
-from rehearsal.records import NamedTuple, dataclass, override
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.pipeline import Step
@@ -41,9 +43,9 @@ from rehearsal.simulator.lowering.stage_work import (
     copies_tied_table,
     stages_of,
 )
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action, Row
-from rehearsal.simulator.workload import Body, Item
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action, Row
+from rehearsal.simulator.primitives.workload import Body, Item
 from rehearsal.topologies.units import Count
 
 

@@ -36,15 +36,16 @@ each rank need longer.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Split
 from rehearsal.models.tensors import tensors
 from rehearsal.models.work import Work, memory_work
-from rehearsal.records import NamedTuple, replace
-from rehearsal.simulator.plans.tables.index import SynchronizationSection
-from rehearsal.simulator.plans.tables.value_types import HALVED
-from rehearsal.simulator.workload import Message, Pattern
+from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.value_types import HALVED
+from rehearsal.simulator.primitives.workload import Message, Pattern
 from rehearsal.topologies.units import Bytes, Count
 
 _HALF: Bytes = 2

@@ -31,22 +31,31 @@ Source: Krizhevsky, arXiv:1404.5997, section 4 (from memory); that cuda-convnet2
 
 from __future__ import annotations
 
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear, Operator
 from rehearsal.models.work import Share, memory_work
-from rehearsal.records import NamedTuple, dataclass, replace
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.passes import accumulation
 from rehearsal.simulator.lowering.replicas.states import plan_traffic
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import (
+from rehearsal.simulator.planning.layer_settings import (
     layers_by_neurons,
     portion_rule,
     product_of,
 )
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, HostTask, Item, Message, Pattern, Repeat
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    HostTask,
+    Item,
+    Message,
+    Pattern,
+    Repeat,
+)
 from rehearsal.topologies.units import Bytes, Count
 
 _ARRIVE: dict[str, Pattern] = {

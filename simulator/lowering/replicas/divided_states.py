@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import ClassVar
 
-from rehearsal.records import dataclass
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
@@ -22,9 +22,9 @@ from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.states import States
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Row
-from rehearsal.simulator.workload import Item
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
+from rehearsal.simulator.primitives.workload import Item
 from rehearsal.topologies.units import Count
 
 

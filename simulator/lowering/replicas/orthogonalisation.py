@@ -25,8 +25,8 @@ from rehearsal.models.operators import Split
 from rehearsal.models.tensors import tensors
 from rehearsal.models.work import matrix_work
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import Item, Message
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import Item, Message
 
 _ITERATIONS = 5
 _ELEMENT = 2  # bytes of bf16, in which they run

@@ -17,10 +17,12 @@ Source: apache/mxnet `src/kvstore/comm.h`, `Reduce`, and `kvstore_dist.h`,
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
-from typing import ClassVar
+from dataclasses import dataclass, replace
+from typing import ClassVar, NamedTuple
+
+from typing_extensions import override
 
 from rehearsal.models.work import Work
-from rehearsal.records import NamedTuple, dataclass, override, replace
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.pipeline import Step
@@ -37,10 +39,10 @@ from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.lowering.replicas.whole_replicas import WholeReplicas
 from rehearsal.simulator.lowering.stage_work import LoweredStage, copies_tied_table
 from rehearsal.simulator.lowering.stages import layer_parameters
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.rules.compression import replicas_on_node
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, Item, Message, Stream
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.rules.compression import replicas_on_node
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Body, Item, Message, Stream
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 

@@ -28,9 +28,9 @@ from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.states import States
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Row
-from rehearsal.simulator.workload import Item
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
+from rehearsal.simulator.primitives.workload import Item
 from rehearsal.topologies.units import Count
 
 if TYPE_CHECKING:

@@ -10,11 +10,13 @@ Source: torch 2.13, distributed/optim/zero_redundancy_optimizer.py, `_sync_param
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import ClassVar
+
+from typing_extensions import override
 
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.records import dataclass, override
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.tensors import layer_tensors
@@ -34,10 +36,10 @@ from rehearsal.simulator.lowering.stage_work import (
     stages_of,
 )
 from rehearsal.simulator.lowering.stages import local_parameters
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.schedules.actions import Row
-from rehearsal.simulator.workload import Axis, Body, Message
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
+from rehearsal.simulator.primitives.workload import Axis, Body, Message
 from rehearsal.topologies.units import Count
 
 

@@ -9,9 +9,8 @@ Source: Rajbhandari et al., arXiv:1910.02054, section 3.1 and figure 1 (bytes by
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.lowering.formats import (
     element_bytes,
     is_mixed,
@@ -22,8 +21,8 @@ from rehearsal.simulator.lowering.formats import (
 from rehearsal.simulator.lowering.replicas.held_parameters import Held, added
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.stages import local_parameters
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import HostTask
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import HostTask
 from rehearsal.topologies.units import Bytes, Count
 
 if TYPE_CHECKING:

@@ -23,9 +23,15 @@ from rehearsal.simulator.lowering.stage_work import (
     stages_of,
 )
 from rehearsal.simulator.lowering.stages import replicated_parameters, tied_parameters
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import layer_settings
-from rehearsal.simulator.workload import Body, HostTask, Item, Measured, Message
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    HostTask,
+    Item,
+    Measured,
+    Message,
+)
 from rehearsal.topologies.units import Bytes
 
 

@@ -19,15 +19,15 @@ Source: Naumov et al., arXiv:1906.00091, section 4 (from memory);
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingBag, VectorExchange
 from rehearsal.models.work import Work, memory_work
-from rehearsal.records import replace
 from rehearsal.simulator.lowering.formats import optimizer_bytes
 from rehearsal.simulator.lowering.replicas.states import States
 from rehearsal.simulator.lowering.stages import Stage
-from rehearsal.simulator.plan import Plan
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes
 
 _ELEMENT, _INDEX = 4, 8

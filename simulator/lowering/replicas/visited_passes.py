@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.schedules.actions import Action
+from typing import NamedTuple
+
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes
 
 

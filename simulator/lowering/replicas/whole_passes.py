@@ -6,10 +6,9 @@ What is done with a bucket, or whether there are any, is the scheme's choice.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from rehearsal.models.work import Work
-from rehearsal.records import NamedTuple
 from rehearsal.simulator.lowering.early_recomputation import (
     backward_of,
     may_recompute_apart,
@@ -19,8 +18,8 @@ from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.pipeline import Step, last_gradients
 from rehearsal.simulator.lowering.replicas.buckets import Bucket, buckets
 from rehearsal.simulator.lowering.stage_work import copies_tied_table
-from rehearsal.simulator.schedules.actions import Action
-from rehearsal.simulator.workload import Body, Item
+from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.workload import Body, Item
 from rehearsal.topologies.units import Bytes
 
 

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import ClassVar
 
 from rehearsal.models.work import Work
-from rehearsal.records import dataclass
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.replicas.buckets import Bucket
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.states import States, whole_states
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Row
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
 from rehearsal.topologies.units import Count
 
 

@@ -6,9 +6,8 @@ set them so that the library chooses well; they are not measurements.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from rehearsal.records import NamedTuple
 from rehearsal.topologies.units import (
     Bytes,
     BytesPerSecond,

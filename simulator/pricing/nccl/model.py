@@ -15,10 +15,10 @@ Limits: collectives that run by themselves; no environment variables, no tuner p
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives.algorithm import Pattern
-from rehearsal.simulator.costs.elementwise import (
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.formulas.elementwise import (
     floor,
     log2,
     maximum,

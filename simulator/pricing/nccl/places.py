@@ -6,7 +6,11 @@ chooses is its own (`rccl.py`); the times are those of NCCL on A100.
 
 from __future__ import annotations
 
-from rehearsal.simulator.costs.elementwise import is_number, maximum, minimum
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    is_number,
+    maximum,
+    minimum,
+)
 from rehearsal.simulator.pricing.link_fits import REMOTE, cable_share
 from rehearsal.simulator.pricing.nccl.constants import POSTED, POSTING, Generation
 from rehearsal.simulator.pricing.nccl.rccl import AMD

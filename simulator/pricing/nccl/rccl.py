@@ -18,11 +18,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import reduce
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.collectives.algorithm import Pattern
-from rehearsal.simulator.costs.elementwise import (
+from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
+from rehearsal.simulator.cost_models.formulas.elementwise import (
     floor,
     log2,
     maximum,

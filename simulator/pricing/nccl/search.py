@@ -11,8 +11,14 @@ Limits: equal nodes, whose adapters are as near to one GPU as to another.
 
 from __future__ import annotations
 
-from rehearsal.records import NamedTuple
-from rehearsal.simulator.costs.elementwise import floor, maximum, minimum, where
+from typing import NamedTuple
+
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    floor,
+    maximum,
+    minimum,
+    where,
+)
 from rehearsal.simulator.pricing.nccl.constants import (
     DOMAINS,
     LARGEST_BOARD,

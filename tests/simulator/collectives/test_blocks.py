@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 
-from rehearsal.simulator.collectives import TABLE
-from rehearsal.simulator.collectives.rounds import NO_BLOCK
+from rehearsal.simulator.cost_models.collectives import TABLE
+from rehearsal.simulator.cost_models.collectives.rounds import NO_BLOCK
 from tests.simulator.collectives.test_costs import cases
 
 laws = settings(derandomize=True, deadline=None, max_examples=12, database=None)

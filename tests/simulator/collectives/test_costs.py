@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.collectives import TABLE, Options
-from rehearsal.simulator.costs.collectives import num_doublings, num_hops
+from rehearsal.simulator.cost_models.collectives import TABLE, Options
+from rehearsal.simulator.cost_models.formulas.collectives import num_doublings, num_hops
 
 laws = settings(derandomize=True, deadline=None, max_examples=25, database=None)
 rows = pytest.mark.parametrize(

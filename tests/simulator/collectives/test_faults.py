@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from rehearsal.simulator.collectives import TABLE, Options
+from rehearsal.simulator.cost_models.collectives import TABLE, Options
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,8 @@ def test_no_ranks_are_too_few():
 
 def test_the_table_loads_without_numerics():
     program = (
-        "import sys; from rehearsal.simulator.collectives.table import TABLE;"
+        "import sys;"
+        "from rehearsal.simulator.cost_models.collectives.table import TABLE;"
         "TABLE['all-reduce', 'ring'].time(1.0, 8, 1.0, 1.0);"
         "print('numpy' in sys.modules)"
     )

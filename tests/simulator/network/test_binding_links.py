@@ -6,9 +6,9 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.network.binding_links import BindingLinks
-from rehearsal.simulator.network.fair import Flows, fair_rates
-from rehearsal.simulator.network.jobs import subset
+from rehearsal.simulator.engines.network.binding_links import BindingLinks
+from rehearsal.simulator.engines.network.fair import Flows, fair_rates
+from rehearsal.simulator.engines.network.jobs import subset
 
 laws = settings(derandomize=True, deadline=None, max_examples=100, database=None)
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import simpy
 
-from rehearsal.simulator.network import FluidNetwork
-from rehearsal.simulator.network.equal_flows import EqualFlows, Port, fair_rates
+from rehearsal.simulator.engines.network import FluidNetwork
+from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port, fair_rates
 
 
 def ends_of(start, clock, sends):

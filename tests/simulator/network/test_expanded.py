@@ -9,9 +9,9 @@ import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.clock import Clock
-from rehearsal.simulator.collectives.rounds import Round
-from rehearsal.simulator.network import FluidNetwork, Traffic
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from tests.simulator.network.test_fair_rates import slow_rates

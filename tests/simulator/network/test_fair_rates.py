@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.network.fair import Flows, fair_rates, fill
-from rehearsal.simulator.network.jobs import connected
+from rehearsal.simulator.engines.network.fair import Flows, fair_rates, fill
+from rehearsal.simulator.engines.network.jobs import connected
 from rehearsal.topologies.graphs import build, routes
 
 EXACT = 1e-12

@@ -6,9 +6,14 @@ import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.network import FluidNetwork, Traffic, expanded, fair_rates
-from rehearsal.simulator.network.few_flows import FewFlows, Flow, routes_of
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.network import (
+    FluidNetwork,
+    Traffic,
+    expanded,
+    fair_rates,
+)
+from rehearsal.simulator.engines.network.few_flows import FewFlows, Flow, routes_of
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from tests.simulator.network.test_fair_rates import flows_of

@@ -10,8 +10,8 @@ import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.network.background import Stream
-from rehearsal.simulator.network.fluid import FluidNetwork
+from rehearsal.simulator.engines.network.background import Stream
+from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from tests.simulator.network.test_fair_rates import flows_of, slow_rates
 
 laws = settings(derandomize=True, deadline=None, max_examples=150, database=None)
@@ -290,7 +290,7 @@ def test_links_without_bandwidth_are_refused():
 
 def test_contention_loads_neither_matplotlib_nor_networkx_nor_scipy():
     code = (
-        "import sys, rehearsal.simulator.network, rehearsal.topologies.graphs\n"
+        "import sys, rehearsal.simulator.engines.network, rehearsal.topologies.graphs\n"
         "assert not {'matplotlib', 'networkx', 'scipy'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plot import NoNetwork, plot_network
-from rehearsal.simulator.plot.network import draw, positions
-from rehearsal.simulator.results.links import utilization
+from rehearsal.simulator.output.plot import NoNetwork, plot_network
+from rehearsal.simulator.output.plot.network import draw, positions
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.results.links import utilization
 from rehearsal.topologies.graphs import build, routes
 
 LINK = {"bandwidth": 12.5e9, "latency": 5e-7}

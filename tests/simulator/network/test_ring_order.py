@@ -8,7 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.network.ring_order import best_ring_order, ring_load, snake
+from rehearsal.simulator.engines.network.ring_order import (
+    best_ring_order,
+    ring_load,
+    snake,
+)
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.families import build_node
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import simpy
 
-from rehearsal.simulator.network.fair import Flows
-from rehearsal.simulator.network.fluid import FluidNetwork
-from rehearsal.simulator.network.routed_flows import RoutedFlows
+from rehearsal.simulator.engines.network.fair import Flows
+from rehearsal.simulator.engines.network.fluid import FluidNetwork
+from rehearsal.simulator.engines.network.routed_flows import RoutedFlows
 from rehearsal.topologies.graphs.families import build
 from rehearsal.topologies.graphs.loads import link_loads
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths

@@ -9,7 +9,7 @@ two flows on three links.
 import pytest
 import simpy
 
-from rehearsal.simulator.network import FluidNetwork
+from rehearsal.simulator.engines.network import FluidNetwork
 
 EXACT = 1e-12
 

@@ -6,11 +6,11 @@ import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.collectives.options import Options
-from rehearsal.simulator.collectives.rounds import Round
-from rehearsal.simulator.collectives.table import TABLE
-from rehearsal.simulator.costs.all_reduces import two_tree_pieces
-from rehearsal.simulator.network import FluidNetwork, Traffic, traffic
+from rehearsal.simulator.cost_models.collectives.options import Options
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.cost_models.formulas.all_reduces import two_tree_pieces
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic, traffic
 from rehearsal.topologies.graphs import GraphError, build
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
 
@@ -257,7 +257,9 @@ def test_rounds_placed_one_by_one_are_those_placed_together(family, monkeypatch)
     router = wired(family, 8, latency=1e-6)
     rounds = TABLE["all-to-all", "pairwise"].rounds(8, 1e6)
     together = Traffic.place(router, [range(8)], rounds, latency=0.0)
-    monkeypatch.setattr("rehearsal.simulator.network.routed_messages.MAX_KEPT", 0)
+    monkeypatch.setattr(
+        "rehearsal.simulator.engines.network.routed_messages.MAX_KEPT", 0
+    )
     apart = Traffic.place(router, [range(8)], rounds, latency=0.0)
     assert apart.form == together.form
     assert apart.isolated_time() == together.isolated_time()

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import simpy
 
-from rehearsal.simulator.collectives.rounds import Round
-from rehearsal.simulator.network import FluidNetwork, Traffic
+from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
 

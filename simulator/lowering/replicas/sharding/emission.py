@@ -22,9 +22,9 @@ the host does around a unit beside issuing its message.
 from __future__ import annotations
 
 from collections.abc import Hashable
+from dataclasses import dataclass, field
 
 from rehearsal.models.work import Work
-from rehearsal.records import dataclass, field
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.held_parameters import added
@@ -45,9 +45,9 @@ from rehearsal.simulator.lowering.replicas.sharding.visits import (
 )
 from rehearsal.simulator.lowering.replicas.states import held_by_zero
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Action, Kind
-from rehearsal.simulator.workload import Body, Item, Repeat, Stream
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind
+from rehearsal.simulator.primitives.workload import Body, Item, Repeat, Stream
 
 
 @dataclass(slots=True)

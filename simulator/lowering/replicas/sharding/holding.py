@@ -14,8 +14,8 @@ from rehearsal.simulator.lowering.replicas.sharding.visits import held_bytes, vi
 from rehearsal.simulator.lowering.replicas.states import States, whole_states
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.schedules.actions import Row
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.schedules.actions import Row
 from rehearsal.topologies.units import Count
 
 

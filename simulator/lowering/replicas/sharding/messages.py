@@ -7,14 +7,15 @@ after the rest. What pads tensors to equal parts is sent with them.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from rehearsal.models.work import Work, memory_work
-from rehearsal.records import NamedTuple, replace
 from rehearsal.simulator.lowering.layers.experts import gradient_sums
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.sharding.units import Unit
-from rehearsal.simulator.workload import Message, Pattern, Stream
+from rehearsal.simulator.primitives.workload import Message, Pattern, Stream
 from rehearsal.topologies.units import Count
 
 _once = lru_cache(maxsize=1024)

@@ -26,11 +26,12 @@ messages); Zhao et al., arXiv:2304.11277, section 3.2.2 (hybrid), 3.3 (prefetch)
 
 from __future__ import annotations
 
-from rehearsal.records import dataclass
+from dataclasses import dataclass
+
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.compression import Gradients, sent_bytes
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.workload import Axis
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.primitives.workload import Axis
 from rehearsal.topologies.units import Bytes
 
 

@@ -9,11 +9,12 @@ gradients, filled in the order of the backward pass.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from typing import NamedTuple
 
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.records import NamedTuple, dataclass, field, replace
 from rehearsal.simulator.lowering.layers.tensors import padding, tied_padding
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.stage_work import LoweredStage, copies_tied_table
@@ -22,8 +23,8 @@ from rehearsal.simulator.lowering.stages import (
     layer_parameters,
     local_parameters,
 )
-from rehearsal.simulator.plan import Plan
-from rehearsal.simulator.plans.layer_settings import LayerSettings, layer_settings
+from rehearsal.simulator.planning.layer_settings import LayerSettings, layer_settings
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Count
 
 _KEPT: Count = 100_000

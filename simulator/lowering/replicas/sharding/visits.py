@@ -14,14 +14,15 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import accumulate, chain, groupby, pairwise
 from operator import attrgetter
+from typing import NamedTuple
 
-from rehearsal.records import NamedTuple, dataclass, field
 from rehearsal.simulator.lowering.pipeline import last_gradients
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.sharding.units import Part, Unit
-from rehearsal.simulator.schedules.actions import Action, Kind, Row
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
 from rehearsal.topologies.units import Bytes, Count
 
 _NEEDING: dict[int, tuple[Kind, ...]] = {

@@ -1,0 +1,1 @@
+"""Questions that take many predictions: search, scaling, comparison and learning."""

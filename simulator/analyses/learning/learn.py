@@ -1,0 +1,161 @@
+"""Plans that learn a small problem: one call."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import product
+from math import inf
+from typing import Any
+
+from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.simulator.analyses.learning.comparison import Learning, Learnt
+from rehearsal.simulator.analyses.learning.curve import Curve
+from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.analyses.learning.problems.table import PROBLEMS
+from rehearsal.simulator.analyses.learning.replay import replay
+from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS, uncovered
+from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
+from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.runs.history import History
+from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
+from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.simulate import setting_of
+
+_TRIED = (1.0, 0.3, 0.1, 0.03)  # of a problem's rate
+MAX_GRADIENTS = 1_048_576  # of a run, which is some minutes
+_USUAL = Hyperparameters()
+
+
+def learn(  # noqa: PLR0913 - plans, and what they learn
+    plans: Plan | str | os.PathLike[str] | Iterable[Plan | str | os.PathLike[str]],
+    *,
+    over: Mapping[str, Sequence[Any]] | None = None,
+    problem: str | Problem = "digits",
+    target: float | None = None,
+    rates: Sequence[float] = (),
+    others: Hyperparameters = _USUAL,
+    batches: int = 300,
+    batch: int | None = None,
+    seed: int = 0,
+) -> Learning:
+    """Loss against simulated time of plans whose workers learn the same problem.
+
+    Workers take the times of the plan's own network, and compute the gradients of a
+    small problem with the parameters that they have at these times.
+
+    Args:
+        plans: to compare; or files that say so.
+        over: dotted keys, and values at which all plans are compared.
+        problem: by name, or one of your own; see `calibration.modules.problem`.
+        target: loss that is waited for; the problem's own if left out [1].
+        rates: of learning, of which the best counts for each plan; some around the
+            problem's own if left out.
+        others: what schemes have beside a rate.
+        batches: global batches that each plan trains on [1].
+        batch: samples of the problem in a global batch; as many as the plan's, at most
+            all, if left out [1].
+        seed: of all that is random.
+
+    Raises:
+        PlanError: a plan has something that is not covered.
+        ValueError: there is no such problem.
+    """
+    if isinstance(problem, str) and problem not in PROBLEMS:
+        raise ValueError(
+            f"unknown problem '{problem}'; there are {', '.join(PROBLEMS)}"
+        )
+    if isinstance(plans, Plan | str | os.PathLike):
+        plans = [plans]
+    loaded = [each if isinstance(each, Plan) else Plan.load(each) for each in plans]
+    keys = over or {}
+    settings = [dict(zip(keys, each, strict=True)) for each in product(*keys.values())]
+    faults = [fault for plan in loaded for fault in uncovered(plan)]
+    if faults:
+        raise PlanError(faults)
+    chosen = PROBLEMS[problem](seed) if isinstance(problem, str) else problem
+    tried = rates or [chosen.rate * part for part in _TRIED]
+    goal = chosen.target if target is None else target
+    return Learning(
+        problem=chosen.name,
+        target=goal,
+        plans=tuple(
+            _learnt(plan, each, chosen, tried, others, goal, batches, batch, seed)
+            for each in settings
+            for plan in loaded
+        ),
+    )
+
+
+def _learnt(  # noqa: PLR0913, PLR0917 - those of `learn`
+    plan: Plan,
+    settings: Mapping[str, Any],
+    problem: Problem,
+    tried: Sequence[float],
+    others: Hyperparameters,
+    target: float,
+    batches: int,
+    batch: int | None,
+    seed: int,
+) -> Learnt:
+    """What a plan learns at the best of some rates."""
+    plan = plan.replace(settings)
+    setting = recorded(plan, batches, seed)
+    workers = setting.workers.count
+    size = batch or min(plan.batch.global_, problem.samples)
+    parts = Batches(problem.samples, size, setting.steps_per_batch, seed)
+    curves: list[Curve] = []
+    fastest = inf
+    for rate in tried:
+        task = Task(setting, problem, parts, rate, others)
+        algorithm = ALGORITHMS[setting.keys.scheme](task)
+        assert setting.history is not None
+        curve = replay(setting.history, algorithm, task, until=fastest)
+        curves.append(curve)
+        fastest = min(fastest, _merit(curve, target)[0])
+    best = min(range(len(tried)), key=lambda number: _merit(curves[number], target))
+    return Learnt(
+        plan=plan,
+        settings=settings,
+        workers=workers,
+        rate=tried[best],
+        curve=curves[best],
+        others=tuple(zip(tried, curves, strict=True)),
+    )
+
+
+def recorded(plan: Plan, batches: int, seed: int) -> Setting:
+    """A plan's run with its history.
+
+    Args:
+        plan: of the run.
+        batches: global batches that its workers do [1].
+        seed: of unlike times.
+
+    Raises:
+        PlanError: that would be too many gradients.
+    """
+    plan = with_micro_batches(plan)
+    setting = setting_of(plan, engine="event", seed=seed, profile=None)
+    steps = batches * setting.steps_per_batch
+    if steps > MAX_GRADIENTS:
+        problem = f"{batches:,} batches are {steps:,} gradients of workers"
+        remedy = f"take {MAX_GRADIENTS // setting.steps_per_batch:,} or fewer"
+        raise PlanError([Fault("batches", problem, remedy)])
+    setting = replace(setting, history=History(setting.workers.count, steps))
+    SCHEMES[setting.keys.scheme](setting).simulate()
+    return setting
+
+
+def _merit(curve: Curve, target: float) -> tuple[float, float]:
+    """What a rate is chosen by: time to the target, then the loss in the end.
+
+    A run whose loss has risen again by its end has not reached anything.
+    """
+    if curve.diverged_at is not None:
+        return inf, inf
+    reached, loss = curve.reaches(target), curve.final_loss
+    return inf if reached is None or loss > target else reached.time, loss

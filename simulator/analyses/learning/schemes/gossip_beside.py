@@ -1,0 +1,50 @@
+"""AD-PSGD: pairs of workers take their mean while both go on with their gradients.
+
+    pull:  a worker begins a gradient with x as it is
+    add:   x = x - optimizer(the oldest gradient that is ready)
+    swap:  x of two workers = their mean
+
+Source: Lian et al., arXiv:1710.06952.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from rehearsal.simulator.analyses.learning.task import Model, Task, mean_model
+from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.topologies.graphs.arrays import Floats
+
+
+class GossipBeside:
+    """Models that change while gradients are computed; see `Algorithm`."""
+
+    def __init__(self, task: Task) -> None:
+        """Begin with equal parameters everywhere."""
+        self.models = [Model(task, worker) for worker in task.workers]
+        self._gradients: list[deque[Floats]] = [deque() for _ in task.workers]
+        self._added = 0
+
+    @property
+    def updates(self) -> int:
+        """Gradients that are added, a worker [1]."""
+        return self._added // len(self.models)
+
+    @property
+    def shared(self) -> Floats:
+        """Mean of all models."""
+        return mean_model(self.models)
+
+    def happen(self, event: Happening) -> None:
+        """Let a worker begin a gradient or add one, or a pair take its mean."""
+        model, gradients = self.models[event.worker], self._gradients[event.worker]
+        if event.what == "pull":
+            gradients.append(model.gradient())
+        elif event.what == "add":
+            model.step(gradients.popleft())
+            self._added += 1
+        elif event.what == "swap":
+            pair = [model, self.models[event.other]]
+            mean = mean_model(pair)
+            for each in pair:
+                each.parameters = mean

@@ -1,0 +1,132 @@
+"""Gradients that servers, or all workers together, add to common parameters.
+
+    pull:  x = w, and whatever of its own gradients are still on their way
+    steps: g = gradient(x); between pulls, x = x - rate · g
+    take:  only now x is what was pulled, where workers go on meanwhile
+    push:  what it has summed since the last push is on its way
+    add:   w = w - optimizer(mean of N pushes), once N are there
+
+N is all workers in synchronous steps, all but the backups with backup workers, all
+portions of Sandblaster's batch, p / n under n-softsync, and else one. Under bounded
+staleness each push counts 1 / p, so that a step of all workers goes as far as a
+synchronous one.
+
+    rate divided by staleness:  a push that n updates came before counts 1 / n
+
+Source: see `runs/schemes`; Zhang et al., arXiv:1511.05950, for the division.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+from rehearsal.simulator.analyses.learning.task import Task
+from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.topologies.graphs.arrays import Floats
+
+
+class Push(NamedTuple):
+    """Gradients of some steps, summed.
+
+    Fields:
+        total: the sum.
+        read: updates before the parameters that they were made with [1].
+    """
+
+    total: Floats
+    read: int
+
+
+class Served:
+    """Common parameters, and what workers make of them; see `Algorithm`."""
+
+    def __init__(self, task: Task) -> None:
+        """Count the pushes of an update."""
+        keys, count = task.setting.keys, len(task.workers)
+        start = task.problem.start
+        self.updates = 0
+        self.shared: Floats = start.copy()
+        self._task = task
+        self._optimizer = task.optimizer()
+        self._needed = pushes_of_update(task)
+        self._weight = 1 / count if keys.scheme == "stale-synchronous" else 1.0
+        self._moves = keys.scheme in {"downpour", "stale-synchronous", "project-adam"}
+        self._waits = keys.scheme != "project-adam"
+        self._pulled: list[tuple[Floats, int] | None] = [None] * count
+        self._models = [start] * count
+        self._steps, self._read = [0] * count, [0] * count
+        self._sums = [0 * start] * count
+        self._sent: list[deque[Push]] = [deque() for _ in task.workers]
+        self._added: list[tuple[Floats, float]] = []
+
+    def happen(self, event: Happening) -> None:
+        """Change parameters as servers and workers do."""
+        worker = event.worker
+        self._advance(worker, event.steps)
+        if event.what == "pull":
+            self._pulled[worker] = self._visible(worker), self.updates
+            if self._waits:
+                self._take_pulled(worker)
+        elif event.what == "take":
+            self._take_pulled(worker)
+        elif event.what == "push":
+            self._sent[worker].append(self._take(worker))
+        elif event.what == "drop":
+            self._take(worker)
+        elif event.what == "add":
+            sent = self._sent[worker]
+            self._add(sent.popleft() if sent else self._take(worker))
+
+    def _advance(self, worker: int, steps: int) -> None:
+        """Add up the gradients of a worker's steps until so many are done."""
+        task = self._task
+        for step in range(self._steps[worker], steps):
+            gradient = task.gradient(worker, step, self._models[worker])
+            self._sums[worker] = self._sums[worker] + gradient
+            if self._moves:
+                moved = task.rate * self._weight * gradient
+                self._models[worker] = self._models[worker] - moved
+        self._steps[worker] = max(steps, self._steps[worker])
+
+    def _visible(self, worker: int) -> Floats:
+        """Common parameters, and a worker's own gradients that are on their way."""
+        if not self._sent[worker]:
+            return self.shared
+        own = sum(push.total for push in self._sent[worker])
+        return self.shared - self._task.rate * self._weight * own
+
+    def _take_pulled(self, worker: int) -> None:
+        """Let a worker use what it has pulled, unless it does so already."""
+        if (pulled := self._pulled[worker]) is not None:
+            self._models[worker], self._read[worker] = pulled
+            self._pulled[worker] = None
+
+    def _take(self, worker: int) -> Push:
+        """What a worker has summed, which it then forgets."""
+        total, self._sums[worker] = self._sums[worker], 0 * self.shared
+        return Push(total, self._read[worker])
+
+    def _add(self, push: Push) -> None:
+        late = max(self.updates - push.read, 1)
+        factor = self._weight / late if self._task.others.is_divided else self._weight
+        self._added.append((push.total, factor))
+        if len(self._added) < self._needed:
+            return
+        totals, factors = zip(*self._added, strict=True)
+        self._added = []
+        change = self._optimizer(sum(totals) / self._needed)
+        self.shared = self.shared - sum(factors) / self._needed * change
+        self.updates += 1
+
+
+def pushes_of_update(task: Task) -> int:
+    """Pushes that servers wait for before they update [1]."""
+    keys, count = task.setting.keys, len(task.workers)
+    if keys.scheme in {"all-reduce", "parameter-server"}:
+        return count
+    if keys.scheme == "sandblaster":
+        return task.setting.steps_per_batch
+    if keys.scheme == "backup-workers":
+        return count - keys.backups
+    return max(count // keys.softsync, 1) if keys.softsync else 1

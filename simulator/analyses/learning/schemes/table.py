@@ -1,0 +1,62 @@
+"""What schemes do to parameters, by name, and what is not covered."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS
+from rehearsal.simulator.analyses.learning.schemes.algorithm import Algorithm
+from rehearsal.simulator.analyses.learning.schemes.asynchronous_diloco import (
+    AsynchronousDiloco,
+)
+from rehearsal.simulator.analyses.learning.schemes.elastic import Elastic
+from rehearsal.simulator.analyses.learning.schemes.gossip import Gossip
+from rehearsal.simulator.analyses.learning.schemes.gossip_beside import GossipBeside
+from rehearsal.simulator.analyses.learning.schemes.means import Means
+from rehearsal.simulator.analyses.learning.schemes.served import Served
+from rehearsal.simulator.analyses.learning.task import Task
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.plan import Plan
+
+
+def gossip(task: Task) -> Algorithm:
+    """Gossip in step, or beside the steps."""
+    return (GossipBeside if task.setting.keys.exchange == "ad-psgd" else Gossip)(task)
+
+
+ALGORITHMS: Mapping[str, Callable[[Task], Algorithm]] = {
+    "all-reduce": Served,
+    "parameter-server": Served,
+    "asynchronous": Served,
+    "downpour": Served,
+    "sandblaster": Served,
+    "stale-synchronous": Served,
+    "backup-workers": Served,
+    "elastic-averaging": Elastic,
+    "local-sgd": Means,
+    "diloco": Means,
+    "asynchronous-diloco": AsynchronousDiloco,
+    "gossip": gossip,
+    "hogwild": Served,
+    "project-adam": Served,
+}
+
+
+def uncovered(plan: Plan) -> Iterator[Fault]:
+    """What keeps a plan from being learnt with."""
+    keys, optimizer = plan.synchronization, plan.training.optimizer
+    if keys.compression not in {None, "fp16", "bf16"}:
+        remedy = "leave it out, or take 16 bits"
+        yield _not_learnt("synchronization.compression", keys.compression, remedy)
+    if 0 < keys.synchronous_share < 1:
+        remedy = "take 0 or 1"
+        share = keys.synchronous_share
+        yield _not_learnt("synchronization.synchronous_share", share, remedy)
+    covered = (*OPTIMIZERS, "lbfgs")
+    if optimizer not in covered:
+        remedy = f"covered are {', '.join(covered)}"
+        yield _not_learnt("training.optimizer", optimizer, remedy)
+
+
+def _not_learnt(key: str, value: object, remedy: str) -> Fault:
+    return Fault(key, f"no gradients are carried along with {value}", remedy)

@@ -1,0 +1,105 @@
+"""What workers learn, and how far their steps go."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from rehearsal.simulator.analyses.learning.batches import Batches
+from rehearsal.simulator.analyses.learning.optimizers import (
+    OPTIMIZERS,
+    Optimizer,
+    lbfgs,
+)
+from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.topologies.graphs.arrays import Floats
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hyperparameters:
+    """What schemes have beside a learning rate.
+
+    Fields:
+        is_divided: whether servers divide the rate by the staleness of each gradient.
+        elastic: part of the way to the centre, times the number of workers, that a
+            worker goes in an elastic exchange [1].
+        outer_rate, outer_momentum: of DiLoCo's outer steps [1].
+    """
+
+    is_divided: bool = False
+    elastic: float = 0.9
+    outer_rate: float = 0.7
+    outer_momentum: float = 0.9
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Task:
+    """A problem, as the workers of a plan divide it.
+
+    Fields:
+        setting: of the run.
+        problem: that they learn.
+        batches: of its samples.
+        rate: of a gradient's step, in the terms of plain SGD [1].
+        others: what schemes have beside it.
+    """
+
+    setting: Setting
+    problem: Problem
+    batches: Batches
+    rate: float
+    others: Hyperparameters
+
+    @property
+    def workers(self) -> range:
+        """Numbers of the workers."""
+        return range(self.setting.workers.count)
+
+    def gradient(self, worker: int, step: int, parameters: Floats) -> Floats:
+        """Gradient that a worker computes in a step, with some parameters."""
+        return self.problem.gradient(parameters, self.batches.of(worker, step))
+
+    def optimizer(self) -> Optimizer:
+        """The plan's optimizer, with no state."""
+        training = self.setting.plan.training
+        if training.optimizer == "lbfgs":
+            return lbfgs(self.rate, training.history)
+        return OPTIMIZERS[training.optimizer](self.rate)
+
+
+class Model:
+    """A worker's own parameters, which it changes by steps of its own.
+
+    Fields:
+        parameters: as they are.
+        steps: done [1].
+    """
+
+    def __init__(self, task: Task, worker: int) -> None:
+        """Begin where all do."""
+        self.parameters = task.problem.start.copy()
+        self.steps = 0
+        self._task, self._worker = task, worker
+        self._optimizer = task.optimizer()
+
+    def advance(self, steps: int) -> None:
+        """Do its own steps until so many are done."""
+        while self.steps < steps:
+            self.step(self.gradient())
+
+    def gradient(self) -> Floats:
+        """Gradient of the next step, with the parameters as they are."""
+        self.steps += 1
+        return self._task.gradient(self._worker, self.steps - 1, self.parameters)
+
+    def step(self, gradient: Floats) -> None:
+        """Let the optimizer use a gradient."""
+        self.parameters = self.parameters - self._optimizer(gradient)
+
+
+def mean_model(models: list[Model]) -> Floats:
+    """Mean of some workers' parameters."""
+    mean: Floats = np.mean([each.parameters for each in models], axis=0)
+    return mean

@@ -1,7 +1,0 @@
-"""Collectives: for each pattern and algorithm what it costs and what it sends."""
-
-from rehearsal.simulator.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.collectives.options import DEFAULTS, Options
-from rehearsal.simulator.collectives.table import TABLE
-
-__all__ = ["DEFAULTS", "TABLE", "Algorithm", "Options", "Pattern"]

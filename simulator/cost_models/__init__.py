@@ -1,0 +1,1 @@
+"""Closed-form costs of kernels and collectives. Nothing here reads a plan."""

@@ -1,0 +1,175 @@
+"""A workload on a graph: every message that shares links has its own place on it.
+
+Loaded only for plans that name a graph; all of this is NumPy.
+
+Limits: messages inside a node whose fabric is a switch share nothing, and are priced
+as on any switch. Another job on the same fabric has the devices of this plan's nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
+from typing import NamedTuple
+
+from rehearsal.simulator.engines.mapping.hosts import Hosts
+from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
+from rehearsal.simulator.engines.mapping.rings import Places, Rings
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.lowering.message_ops import Sent, written_out
+from rehearsal.simulator.planning.machine_graph import Rates, build_machine
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.pricing.link_fits import adapter_rate
+from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.primitives.workload import Axis, Body, Workload
+from rehearsal.topologies.graphs import GraphError
+from rehearsal.topologies.graphs.wiring import Wiring
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.machine import Machine
+from rehearsal.topologies.profile import Profile
+
+_BETWEEN_KERNELS: tuple[Axis, ...] = ("tensor",)
+_MOST_KNOWN = 500  # messages on one machine that are worth their memory
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RoutedWorkload:
+    """A workload, and what its messages do to the network.
+
+    Fields:
+        workload: with a body of its own for each message at each place.
+        traffic: of the bodies whose message shares links.
+        sent: of all bodies of one message, that message and who starts it.
+        builder: that made the traffic.
+    """
+
+    workload: Workload
+    traffic: Mapping[Body, Traffic]
+    sent: Mapping[Body, Sent]
+    builder: TrafficBuilder
+
+
+class Place(NamedTuple):
+    """Where a job sits on a network.
+
+    Fields:
+        router: links and routes between devices.
+        first: device of its rank 0.
+    """
+
+    router: Router
+    first: int = 0
+
+
+def plan_place(
+    section: ClusterSection,
+    cluster: Cluster,
+    profile: Profile,
+    seed: int,
+    *,
+    has_others: bool = False,
+) -> Place:
+    """Graph of a plan's devices, with the rates that were measured.
+
+    Args:
+        section: the plan's hardware, which has a graph.
+        cluster: built of it.
+        profile: constants to price with.
+        seed: of hashed routes.
+        has_others: whether hosts that the plan's workers leave free send, too.
+    """
+    rates = Rates(
+        adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile)
+    )
+    machine = build_machine(section, rates, seed=seed, has_others=has_others)
+    assert machine is not None, "only plans with a graph come here"
+    return Place(machine)
+
+
+def route(
+    plan: Plan, pricer: Pricer, workload: Workload, place: Place
+) -> RoutedWorkload:
+    """A plan's workload with its messages on a network.
+
+    Args:
+        plan: that was lowered.
+        pricer: of its work, which knows its hardware and servers.
+        workload: folded or not.
+        place: on the network.
+
+    Raises:
+        Infeasible: failed links cut a group apart, or its switches cannot add.
+    """
+    cluster = pricer.cluster
+    builder = replace(make_builder(plan, pricer, place), servers=pricer.servers)
+    has_plain_nodes = plan.cluster.node is None
+    inline = _BETWEEN_KERNELS if has_plain_nodes else ()
+    if has_plain_nodes and cluster.devices_per_node % plan.parallelism.tensor:
+        inline = ()
+    split, sent = written_out(workload, inline)
+    try:
+        traffic = {
+            body: builder.traffic(message)
+            for body, message in sent.items()
+            if builder.shares_links(message, has_plain_nodes=has_plain_nodes)
+        }
+    except GraphError as error:
+        raise Infeasible(str(error)) from None
+    return RoutedWorkload(split, traffic, sent, builder)
+
+
+def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
+    """What makes traffic of a plan's messages.
+
+    Args:
+        plan: whose collectives they are.
+        pricer: of its hardware, and of the mesh whose groups send.
+        place: on the network.
+    """
+    hosts = Hosts.of(pricer.cluster, pricer.profile)
+    places = plan.synchronization.ring_order
+    known = _known(place.router, hosts, places, place.first)  # type: ignore[arg-type]  # by identity
+    if len(known.traffic) > _MOST_KNOWN:
+        known.traffic.clear()
+    return TrafficBuilder(
+        router=place.router,
+        mesh=Mesh(pricer.degrees, place.first),
+        hosts=hosts,
+        rings=Rings(
+            router=place.router,
+            hosts=hosts,
+            places=places,
+            first=place.first,
+            known=known.orders,
+        ),
+        algorithm=plan.synchronization.algorithm,
+        usual=partial(
+            pricer.algorithm_on_graph, has_switches=has_switches(place.router)
+        ),
+        made=known.traffic,
+    )
+
+
+class _Known(NamedTuple):
+    """What plans with the same hardware need not find again."""
+
+    orders: dict[Group, RingOrder]
+    traffic: dict[tuple[object, ...], Traffic]
+
+
+@lru_cache(maxsize=2)
+def _known(router: Router, hosts: Hosts, places: Places, first: int) -> _Known:
+    """The same record for devices that are placed alike on the same machine."""
+    del router, hosts, places, first
+    return _Known({}, {})
+
+
+def has_switches(router: Router) -> bool:
+    """Whether hosts are joined by switches, and none passes on what others send."""
+    wiring = router.wiring if isinstance(router, Machine) else router
+    assert isinstance(wiring, Wiring), "plans have no other networks"
+    return wiring.num_endpoints == 1 or wiring.network.num_switches > 0

@@ -1,5 +1,0 @@
-"""Plans from what people have: Megatron-LM's scripts, DeepSpeed's JSON, torchtitan."""
-
-from rehearsal.simulator.importing.importing import Imported, import_plan
-
-__all__ = ["Imported", "import_plan"]

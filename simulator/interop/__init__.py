@@ -1,0 +1,1 @@
+"""Translation between plans and the launch files of training libraries."""

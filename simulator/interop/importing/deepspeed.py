@@ -1,0 +1,210 @@
+"""A plan from a DeepSpeed JSON, which says how to train, and not what or on what."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from math import gcd
+from pathlib import Path
+from typing import Any
+
+from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.interop.importing.draft import Draft
+from rehearsal.simulator.interop.importing.machine import Place, place
+from rehearsal.topologies.units import format_quantity
+
+_BATCH = ("train_batch_size", "train_micro_batch_size_per_gpu")
+_SPEAKING = {
+    *(*_BATCH, "gradient_accumulation_steps", "zero_optimization", "fp16", "bf16"),
+    *("optimizer", "zero_allow_untested_optimizer", "pipeline", "steps_per_print"),
+}
+_PER_NODE = 8
+_OPTIMIZERS = {
+    **dict.fromkeys(("adam", "adamw", "fusedadam", "cpuadam", "lamb"), "adam"),
+    **dict.fromkeys(("onebitadam", "onebitlamb", "zerooneadam"), "adam"),
+    **dict.fromkeys(("sgd", "momentum"), "momentum"),
+    **dict.fromkeys(("adagrad", "deepspeedcpuadagrad"), "adagrad"),
+    "muon": "muon",
+}
+_ONE_BIT = {"onebitadam", "onebitlamb", "zerooneadam"}
+_USUAL = {
+    "bert": "bert-large",
+    "llama": "llama2-7b",
+    "imagenet": "resnet50",
+    "cifar": "resnet18",
+    "gpt2-xl": "gpt2-xl",
+}
+"""Networks by a word in the file's name."""
+_LEARNING = "changes what is learned, not what a step costs"
+_APART = "no part of a step: logs, checkpoints and measurements"
+_DETAIL = "a detail of DeepSpeed that is not imitated"
+_REASONS: Mapping[str, str] = {
+    **dict.fromkeys(
+        ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16"), _LEARNING
+    ),
+    **dict.fromkeys(
+        (
+            *("steps_per_print", "wall_clock_breakdown", "dump_state", "tensorboard"),
+            *("flops_profiler", "csv_monitor", "wandb", "comms_logger", "checkpoint"),
+            *("memory_breakdown", "monitor_config", "autotuning", "elasticity"),
+        ),
+        _APART,
+    ),
+    "compression_training": "weights are as wide as the plan's precision says",
+    "curriculum_learning": "whole samples from the first step on",
+    "data_efficiency": "whole samples from the first step on",
+    "progressive_layer_drop": "no layer is dropped",
+    "sparse_attention": "attention is priced whole",
+    "zero_optimization": _DETAIL,
+    "activation_checkpointing": "the network's own code says what is recomputed:"
+    ' --set parallelism.recompute="full" prices whole blocks',
+    **dict.fromkeys(
+        (*_BATCH, "gradient_accumulation_steps"),
+        "left open, and said in the table `batch` here",
+    ),
+    "prescale_gradients": "of no account in a step's time",
+    "communication_data_type": "gradients are sent as they are computed",
+}
+
+
+def read_deepspeed(content: Mapping[str, Any], draft: Draft, path: Path) -> None:
+    """Fill in a plan from a configuration.
+
+    Raises:
+        PlanError: it has no key of DeepSpeed.
+    """
+    if not _SPEAKING & content.keys():
+        problem = "is JSON, but has no key of DeepSpeed, such as train_batch_size"
+        raise PlanError([Fault("file", problem, "", 1, 1)], str(path))
+    used = set()
+    draft.set("training.library", "deepspeed")
+    _read_network(draft, str(path))
+    used |= _read_states(_table(content, "zero_optimization"), draft)
+    used |= _read_formats(content, draft)
+    used |= _read_optimizer(content, draft)
+    used |= _read_batch(content, draft)
+    for key, value in _leaves(content):
+        if key not in used:
+            reason = _REASONS.get(
+                key.partition(".")[0], "not known here, and not priced"
+            )
+            draft.leave(f"{key} = {value}", reason)
+
+
+def _table(content: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    value = content.get(name)
+    return value if isinstance(value, Mapping) else {}
+
+
+def _leaves(content: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
+    """Dotted keys and values; what is nested deeper stands as it is."""
+    for name, value in content.items():
+        if isinstance(value, Mapping) and value and depth > 1:
+            for key, inner in _leaves(value, depth - 1):
+                yield f"{name}.{key}", inner
+        else:
+            text = " ".join(str(value).split())
+            yield name, text if len(text) <= 60 else f"{text[:57]}..."
+
+
+def _read_network(draft: Draft, name: str) -> None:
+    """The network, which the file does not say."""
+    if any(key.startswith("model.") for key in draft.values):
+        return
+    named = re.search("|".join(_USUAL), name.lower())
+    model = _USUAL[named[0]] if named else "gpt2-medium"
+    note = "not said: --set model.name=… changes it (`simulate list models`)"
+    draft.set("model.name", model, note)
+
+
+def _read_states(zero: Mapping[str, Any], draft: Draft) -> set[str]:
+    """ZeRO: its stage, what is on the host, its buckets."""
+    found = {"zero_optimization.stage"}
+    stage = zero.get("stage", 0)
+    if isinstance(stage, str) and stage != "auto":
+        draft.leave(f"zero_optimization.stage = {stage}", "a name, no number: 0")
+    stage = stage if isinstance(stage, int) and 0 <= stage <= 3 else 0
+    draft.set("parallelism.zero", stage)
+    host = zero.get("offload_optimizer")
+    is_on_host = isinstance(host, Mapping) and host.get("device") in {"cpu", "nvme"}
+    if is_on_host or zero.get("cpu_offload") is True:
+        draft.set("training.offload", True)
+        found |= {"zero_optimization.cpu_offload"}
+        if isinstance(host, Mapping) and set(host) <= {"device", "pin_memory"}:
+            found.add("zero_optimization.offload_optimizer")
+    if stage == 2 and zero.get("overlap_comm") is True:
+        draft.set("synchronization.overlap", True)
+        found.add("zero_optimization.overlap_comm")
+    elements = zero.get("reduce_bucket_size")
+    if stage in {1, 2} and isinstance(elements, int | float) and elements >= 1:
+        bucket = format_quantity(2.0 * elements, "B", 3)
+        draft.set("synchronization.bucket", bucket)
+        found.add("zero_optimization.reduce_bucket_size")
+    return found
+
+
+def _read_formats(content: Mapping[str, Any], draft: Draft) -> set[str]:
+    precision, used = "fp32", set()
+    for name, others in (("fp16", ("fp16",)), ("bf16", ("bf16", "bfloat16"))):
+        for spelling in others:
+            enabled = _table(content, spelling).get("enabled")
+            if enabled is True or (isinstance(enabled, str) and precision == "fp32"):
+                precision = name
+            if isinstance(enabled, bool):
+                used.add(f"{spelling}.enabled")
+    if precision == "fp32" and _table(content, "amp").get("enabled") is True:
+        precision = "fp16"
+        used.add("amp.enabled")
+    draft.set("training.precision", precision)
+    return used
+
+
+def _read_optimizer(content: Mapping[str, Any], draft: Draft) -> set[str]:
+    name = _table(content, "optimizer").get("type")
+    if not isinstance(name, str):
+        return set()
+    folded = name.lower().replace("_", "")
+    if folded not in _OPTIMIZERS:
+        draft.leave(f"optimizer.type = {name}", "priced as Adam")
+    draft.set("training.optimizer", _OPTIMIZERS.get(folded, "adam"))
+    if folded in _ONE_BIT:
+        draft.set(
+            "synchronization.compression", "one-bit", "after its warm-up, as it ends up"
+        )
+    return {"optimizer.type"}
+
+
+def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
+    """Batch and the devices that it divides over."""
+    whole, micro = (_count(content.get(name)) for name in _BATCH)
+    rounds = _count(content.get("gradient_accumulation_steps"))
+    devices = 0
+    if whole and micro and whole % micro == 0:
+        portions = whole // micro
+        devices = portions // rounds if rounds and portions % rounds == 0 else 0
+        devices = devices or gcd(portions, _PER_NODE)
+    elif whole and not micro:
+        devices = gcd(whole, _PER_NODE)
+        micro = whole // (devices * (rounds or 1)) or 1
+    draft.assume("batch.micro", micro or 1, "" if micro else "not said")
+    if whole and whole % draft.number("batch.micro") == 0:
+        draft.assume("batch.global", whole, "")
+    draft.is_batch_local = not whole
+    per_node = min(devices or _PER_NODE, _PER_NODE)
+    nodes = draft.number("cluster.nodes", max(1, devices // per_node))
+    per_node = draft.number("cluster.devices_per_node", per_node)
+    if "batch.global" not in draft.values:
+        portion = draft.number("batch.micro") * (rounds or 1) * nodes * per_node
+        draft.set("batch.global", portion, "from the micro-batch and the devices")
+    place(draft, Place(0, 0, draft.source), sizes=[(nodes, per_node)])
+    return {
+        name
+        for name in (*_BATCH, "gradient_accumulation_steps")
+        if _count(content.get(name))
+    }
+
+
+def _count(value: object) -> int:
+    """A whole number above 0, or 0 for anything else, such as `"auto"`."""
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    return value if is_number and isinstance(value, int) and value > 0 else 0

@@ -1,0 +1,207 @@
+"""The network that Megatron-LM's arguments describe."""
+
+from __future__ import annotations
+
+import re
+from math import ceil
+
+from rehearsal.simulator.interop.importing.draft import Draft
+from rehearsal.simulator.interop.importing.megatron.options import Options
+
+_TOKENIZERS = {
+    "bertwordpiecelowercase": 30522,
+    "bertwordpiececase": 28996,
+    "gpt2bpetokenizer": 50257,
+    "llama2tokenizer": 32000,
+    "llama3tokenizer": 128256,
+    "mistraltokenizer": 32768,
+}
+_MODELS = {
+    r"llama-?(3|4)(?!\d).*scout|llama-?4": 202048,
+    r"llama-?3": 128256,
+    r"llama-?2|llama-?7b|mixtral|mistral": 32000,
+    r"qwen": 151936,
+    r"deepseek-?v2|deepseek-moe": 102400,
+    r"deepseek": 129280,
+    r"kimi": 163840,
+    r"gpt-?oss": 201088,
+    r"nemotron": 256000,
+    r"mt5": 250100,
+    r"bert": 30522,
+    r"t5": 32128,
+    r"gpt-?2": 50257,
+}
+"""Tokens of tokenizers, from the configurations of these models."""
+_DIVISOR = 128
+_USUAL = {"layers": 24, "hidden": 2048, "heads": 16}  # GPT-3 XL
+_POSITIONS = 2048
+
+
+def read_network(options: Options, draft: Draft) -> None:
+    """Fill in the table `model`."""
+    program = " ".join(options.programs)
+    is_gated = options.has("swiglu")
+    experts = options.largest("num-experts")
+    family = "bert" if "bert" in program else "gpt"
+    if is_gated or (experts or 1) > 1:
+        family = "llama"
+    draft.set("model.family", family)
+    if is_gated:
+        options.has("normalization")  # theirs is RMSNorm
+    if "t5" in program or options.has("decoder-num-layers"):
+        draft.leave(
+            program or "--decoder-num-layers",
+            "an encoder and a decoder are priced as one stack without cross-attention",
+        )
+    _read_blocks(options, draft)
+    _read_dimensions(options, draft, family, is_gated=is_gated)
+    _read_heads(options, draft)
+    for name, usual in _USUAL.items():
+        lacks = f"the script does not say: --set model.{name}=… changes it"
+        draft.assume(f"model.{name}", usual, lacks)
+    if (experts or 1) > 1:
+        _read_experts(options, draft, experts or 1, is_gated=is_gated)
+    dropout = [options.fraction(f"{part}-dropout") for part in ("hidden", "attention")]
+    has_dropout = any(value is None or value > 0 for value in dropout)
+    if has_dropout != (family != "llama"):
+        draft.set("model.dropout", has_dropout)
+    _read_vocabulary(options, draft, program)
+
+
+def _read_blocks(options: Options, draft: Draft) -> None:
+    whole = options.number("num-layers")
+    encoder = options.number("encoder-num-layers")
+    decoder = options.number("decoder-num-layers")
+    layers = whole or encoder or 0
+    if decoder and decoder != whole:
+        layers += decoder
+    pattern = options.text("hybrid-override-pattern", "hybrid-layer-pattern")
+    if not layers and pattern:
+        note = "a mixer and a feed-forward part of the pattern count as one block"
+        draft.set("model.layers", max(1, len(pattern) // 2), note)
+    elif layers:
+        draft.set("model.layers", layers)
+
+
+def _read_dimensions(
+    options: Options, draft: Draft, family: str, *, is_gated: bool
+) -> None:
+    hidden = options.number("hidden-size") or _USUAL["hidden"]
+    inner = options.number("ffn-hidden-size")
+    if options.number("hidden-size"):
+        draft.set("model.hidden", hidden)
+    if inner is None and family == "llama":
+        # Megatron-LM's own default: as many weights as 4h without a gate.
+        inner = int(4 * hidden * 2 / 3) // 64 * 64
+        draft.set("model.feed_forward", inner, "Megatron-LM's for this hidden size")
+    elif inner and family == "llama" and not is_gated:
+        note = f"two thirds of {inner}: here the inner part has a gate as well"
+        draft.set("model.feed_forward", _gated(inner), note)
+    elif inner:
+        draft.set("model.feed_forward", inner)
+    tokens = options.number("seq-length", "encoder-seq-length")
+    second = options.number("decoder-seq-length")
+    if second and tokens and second != tokens:
+        draft.leave(
+            options.shown("decoder-seq-length"), "all blocks read the encoder's tokens"
+        )
+    if tokens is None:
+        tokens = options.number("max-position-embeddings") or _POSITIONS
+        draft.set("model.sequence_length", tokens, "no --seq-length")
+    else:
+        draft.set("model.sequence_length", tokens)
+
+
+def _gated(inner: int) -> int:
+    """Width with a gate that has as many weights as `inner` without one."""
+    return max(64, inner * 2 // 3 // 64 * 64)
+
+
+def _read_heads(options: Options, draft: Draft) -> None:
+    heads = options.number("num-attention-heads")
+    draft.set("model.heads", heads)
+    if options.has("group-query-attention"):
+        draft.set("model.kv_heads", options.number("num-query-groups"))
+    width = options.number("kv-channels")
+    hidden = draft.number("model.hidden", 0)
+    if options.has("multi-latent-attention", "kv-lora-rank"):
+        draft.values.pop("model.kv_heads", None)
+        draft.set("model.query_rank", options.number("q-lora-rank") or 0)
+        draft.set("model.kv_rank", options.number("kv-lora-rank") or 512)
+        draft.set("model.plain_width", options.number("qk-head-dim") or 128)
+        draft.set("model.rotary_width", options.number("qk-pos-emb-head-dim") or 64)
+        draft.set("model.value_width", options.number("v-head-dim") or 128)
+    elif width and heads and width * heads != hidden:
+        draft.set("model.head_width", width)
+
+
+def _read_experts(
+    options: Options, draft: Draft, experts: int, *, is_gated: bool
+) -> None:
+    draft.set("model.experts", experts)
+    chosen = options.number("moe-router-topk", "topk")
+    # DeepSpeed's experts take one of each token, Megatron-Core's two.
+    usual = 1 if options.has("deepspeed", "moe-expert-parallel-size") else 2
+    draft.set("model.top_k", min(chosen or usual, experts))
+    width = options.number("moe-ffn-hidden-size")
+    if width:
+        inner = width if is_gated else _gated(width)
+        draft.set("model.expert_feed_forward", inner)
+    inner = width or draft.number("model.feed_forward", 1)
+    shared = options.number("moe-shared-expert-intermediate-size")
+    if shared:
+        note = "" if shared % inner == 0 else f"of {shared} features together"
+        draft.set("model.shared_experts", max(1, round(shared / inner)), note)
+    factor = options.fraction("moe-expert-capacity-factor")
+    if factor and factor > 0:
+        draft.set("model.capacity_factor", factor)
+    pattern = options.text("moe-layer-freq", "expert-interval")
+    if pattern is None:
+        return
+    dense = _dense_layers(pattern)
+    if dense is None:
+        name = "expert-interval" if options.has("expert-interval") else "moe-layer-freq"
+        draft.leave(options.shown(name), "every block has experts")
+    elif dense:
+        draft.set("model.dense_layers", dense)
+
+
+def _dense_layers(pattern: str) -> int | None:
+    """First blocks without experts; None where others have none either.
+
+    >>> _dense_layers("([0]*3+[1]*58)"), _dense_layers("1"), _dense_layers("2")
+    (3, 0, None)
+    """
+    text = pattern.replace(" ", "").strip("()")
+    if text == "1":
+        return 0
+    match = re.fullmatch(r"(?:\[0\](?:\*(\d{1,5}))?\+)?\[1\](?:\*\d{1,5})?", text)
+    if match is None:
+        return None
+    return int(match[1] or 1) if text.startswith("[0]") else 0
+
+
+def _read_vocabulary(options: Options, draft: Draft, program: str) -> None:
+    """Rows of the embedding, padded as Megatron-LM pads them."""
+    padded = options.number("padded-vocab-size", "pad-vocab-size-to")
+    if padded:
+        draft.set("model.vocabulary", padded)
+        return
+    tokens, note = options.number("vocab-size"), ""
+    kinds = ("patch-tokenizer-type", "tokenizer-type")
+    kind = (options.text(*kinds) or "").lower()
+    names = ("tokenizer-model", "tokenizer-name-or-path", "vocab-file")
+    named = [name for name in names if options.has(name)]
+    files = " ".join([kind, *(options.shown(name) for name in named)]).lower()
+    if tokens is None:
+        tokens = _TOKENIZERS.get(kind) or next(
+            (count for name, count in _MODELS.items() if re.search(name, files)), None
+        )
+        note = "rows for this tokenizer"
+    if tokens is None:
+        tokens = _TOKENIZERS["bertwordpiecelowercase"] if "bert" in program else 50257
+        note = "not known of this tokenizer: --set model.vocabulary=… changes it"
+    divisor = (options.number("make-vocab-size-divisible-by") or _DIVISOR) * (
+        draft.number("parallelism.tensor")
+    )
+    draft.set("model.vocabulary", ceil(tokens / divisor) * divisor, note)

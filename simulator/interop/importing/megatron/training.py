@@ -1,0 +1,105 @@
+"""Number formats, optimizer, batch and messages of Megatron-LM's arguments."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.interop.importing.draft import Draft
+from rehearsal.simulator.interop.importing.megatron.options import Options
+from rehearsal.topologies.units import format_quantity
+
+# Options that Megatron-LM dropped, or that only its descendants of that time have.
+_OLD = (
+    *("checkpoint-activations", "activations-checkpoint-method", "DDP-impl"),
+    *("data-impl", "deepspeed", "model-parallel-size", "batch-size"),
+    *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
+)
+_OPTIMIZERS = {
+    **dict.fromkeys(("adam", "adamw", "fusedadam", "lamb"), "adam"),
+    **dict.fromkeys(("sgd", "momentum"), "momentum"),
+    **dict.fromkeys(("muon", "dist_muon"), "muon"),
+}
+_FORMATS = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
+
+
+def read_batch(options: Options, draft: Draft) -> None:
+    """Fill in the table `batch`, and how long the run is."""
+    micro = options.number("micro-batch-size", "batch-size")
+    draft.set("batch.micro", micro)
+    draft.assume("batch.micro", 1, "not said")
+    whole = options.number("global-batch-size", "train-batch-size")
+    draft.set("batch.global", whole)
+    for option, key in (
+        ("train-tokens", "tokens"),
+        ("train-samples", "samples"),
+        ("train-iters", "steps"),
+    ):
+        amount = options.number(option)
+        if amount and not any(name.startswith("run.") for name in draft.values):
+            draft.set(f"run.{key}", amount)
+    if options.has("rampup-batch-size"):
+        draft.leave(
+            options.shown("rampup-batch-size"), "the whole batch from the first step on"
+        )
+
+
+def read_training(options: Options, draft: Draft) -> None:
+    """Fill in the tables `training` and `synchronization`."""
+    is_old = options.has(*_OLD) and not options.has("use-mcore-models")
+    if not is_old:
+        draft.set("training.library", "megatron-lm")
+    _read_formats(options, draft)
+    name = (options.text("optimizer") or "adam").lower()
+    if name not in _OPTIMIZERS:
+        draft.leave(options.shown("optimizer"), "priced as Adam")
+    draft.set("training.optimizer", _OPTIMIZERS.get(name, "adam"))
+    if options.has("optimizer-cpu-offload", "cpu-optimizer"):
+        draft.set("training.offload", True)
+    if options.has("enable-cuda-graph", "cuda-graph-impl"):
+        draft.set("training.cuda_graph", True)
+    if not is_old and options.has("no-gradient-accumulation-fusion"):
+        draft.set("training.fused_accumulation", False)
+    if options.text("cross-entropy-fusion-impl") == "te":
+        draft.set("model.fused_loss", True)
+    backend = options.text("attention-backend")
+    if options.has("use-flash-attn", "use-flash-attn-v2", "use-flash-attn-triton"):
+        draft.set("model.attention", "flash")
+    elif not is_old:
+        is_stored = backend in {"unfused", "local"}
+        draft.set("model.attention", "materialized" if is_stored else "flash")
+    elif draft.values.get("model.family") == "llama":
+        draft.set("model.attention", "materialized")
+    _read_messages(options, draft, is_old=is_old)
+
+
+def _read_formats(options: Options, draft: Draft) -> None:
+    precision = "bf16" if options.has("bf16") else "fp32"
+    if options.has("fp16"):
+        precision = "fp16"
+    whole_sums = options.has(
+        "accumulate-allreduce-grads-in-fp32", "accumulate-all-reduce-grads-in-fp32"
+    )
+    gradients = precision if precision == "fp16" and not whole_sums else "fp32"
+    if options.has("grad-reduce-in-bf16"):
+        gradients = "bf16"
+    chosen = options.text("main-grads-dtype", "megatron-fsdp-main-grads-dtype")
+    gradients = _FORMATS.get(chosen or "", gradients)
+    if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
+        precision = "fp8"
+    if options.has("fp4-format"):
+        precision = "fp8"
+        draft.leave(options.shown("fp4-format"), "priced as fp8")
+    draft.set("training.precision", precision)
+    draft.set("training.gradient_precision", gradients)
+
+
+def _read_messages(options: Options, draft: Draft, *, is_old: bool) -> None:
+    is_beside = (
+        options.has("overlap-grad-reduce") or options.text("DDP-impl") == "torch"
+    )
+    draft.set("synchronization.overlap", is_beside)
+    elements = options.number("ddp-bucket-size")
+    if elements:
+        size = 4 if draft.values["training.gradient_precision"] == "fp32" else 2
+        bucket = format_quantity(float(elements * size), "B", 3)
+        draft.set("synchronization.bucket", bucket)
+    if is_old and options.has("deepspeed") and draft.number("parallelism.zero", 0) == 1:
+        draft.set("training.gradient_copies", True)

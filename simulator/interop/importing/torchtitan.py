@@ -1,0 +1,229 @@
+"""A plan from a TOML of torchtitan, as it had them from 2024 to February 2026."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from rehearsal.simulator.interop.importing.draft import Draft
+from rehearsal.simulator.interop.importing.machine import Place, place
+from rehearsal.simulator.interop.importing.stages import divide_blocks
+from rehearsal.simulator.interop.importing.torchtitan_networks import network_of
+
+_SIZE = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
+_PER_NODE = 8
+_SCHEDULES = {
+    "1f1b": "1f1b",
+    "gpipe": "gpipe",
+    "interleaved1f1b": "interleaved",
+    "flexibleinterleaved1f1b": "interleaved",
+    "zbvzerobubble": "zb-v",
+    "dualpipev": "dualpipe",
+}
+_CHUNKS = {"interleaved": 2, "zb-v": 2}
+_LEARNING = "changes what is learned, not what a step costs"
+_APART = "no part of a step: logs, checkpoints, evaluation and profiles"
+_DATA = "data are there in time (`cluster.read_rate` bounds them)"
+_REASONS: Mapping[str, str] = {
+    **dict.fromkeys(("optimizer", "lr_scheduler", "training.max_norm"), _LEARNING),
+    **dict.fromkeys(
+        (
+            *("training.warmup_steps", "training.seed", "training.deterministic"),
+            *("debug", "optimizer.lr"),
+        ),
+        _LEARNING,
+    ),
+    **dict.fromkeys(
+        (
+            *("job", "profiling", "metrics", "checkpoint", "validation", "comm"),
+            *("experimental.custom_import", "fault_tolerance", "memory_estimation"),
+        ),
+        _APART,
+    ),
+    **dict.fromkeys(
+        (
+            *("training.dataset", "training.dataset_path", "training.dataloader"),
+            *("model.tokenizer_path", "model.hf_assets_path", "training.data"),
+        ),
+        _DATA,
+    ),
+    "float8": "of no account beside the products in fp8",
+    "quantize": "of no account beside the products in fp8",
+    "mx": "of no account beside the products in fp8",
+    "model.norm_type": "the norm of the library",
+    "compile": "as torch.compile has it by default",
+    "activation_checkpoint": "as `selective` has it by default",
+    "parallelism.pipeline_parallel_split_points": "blocks are divided evenly",
+    "experimental.pipeline_parallel_split_points": "blocks are divided evenly",
+}
+
+
+class _Settings:
+    """Values by dotted key, and which of them nobody has asked for."""
+
+    def __init__(self, tables: Mapping[str, Any]) -> None:
+        self.values = dict(_flat(tables, ""))
+        self.used: set[str] = set()
+
+    def get(self, name: str, default: Any) -> Any:
+        """Value of a key in whichever table it was, or its default."""
+        for table in ("parallelism", "training", "experimental"):
+            key = f"{table}.{name}"
+            if key in self.values:
+                return self.at(key, default)
+        return default
+
+    def at(self, key: str, default: Any) -> Any:
+        """Value of a dotted key, or its default if it is missing or of another type."""
+        self.used.add(key)
+        value = self.values.get(key, default)
+        same = isinstance(value, type(default)) and (
+            isinstance(value, bool) == isinstance(default, bool)
+        )
+        return value if same else default
+
+
+def _flat(tables: Mapping[str, Any], path: str) -> Iterator[tuple[str, Any]]:
+    for name, value in tables.items():
+        if isinstance(value, Mapping) and value:
+            yield from _flat(value, f"{path}{name}.")
+        else:
+            yield f"{path}{name}", value
+
+
+def read_torchtitan(tables: Mapping[str, Any], text: str, draft: Draft) -> None:
+    """Fill in a plan from the tables of a configuration."""
+    settings = _Settings(tables)
+    draft.title = settings.at("job.description", "")[:200]
+    name = settings.at("model.name", "llama3")
+    layers = network_of(name, settings.at("model.flavor", "debugmodel"), draft)
+    draft.set("model.sequence_length", settings.get("seq_len", 2048))
+    _read_library(settings, draft)
+    _read_degrees(settings, draft)
+    _read_schedule(settings, draft, layers)
+    _read_recomputation(settings, draft)
+    _read_batch(settings, draft, text)
+    steps = settings.get("steps", 0)
+    draft.set("run.steps", steps if steps > 0 else None)
+    for key, value in settings.values.items():
+        if key not in settings.used:
+            draft.leave(f"{key} = {_short(value)}", _reason(key))
+
+
+def _read_library(settings: _Settings, draft: Draft) -> None:
+    parts = settings.at("compile.components", ["model", "loss"])
+    is_compiled = settings.at("compile.enable", default=False) and "model" in parts
+    is_compiled = settings.get("compile", default=False) or is_compiled
+    draft.set("training.library", f"torchtitan{'-compiled' * is_compiled}")
+    has_fp8 = settings.at("float8.enable_float8_linear", default=False)
+    converters = settings.at("model.converters", [])
+    if has_fp8 or {"float8", "mx", "quantize.linear.float8"} & set(
+        map(str, converters)
+    ):
+        draft.set("training.precision", "fp8")
+    elif settings.get("mixed_precision_param", "bfloat16") == "float32":
+        draft.set("training.precision", "fp32")
+    optimizer = settings.at("optimizer.name", "AdamW")
+    if optimizer.lower() not in {"adam", "adamw"}:
+        draft.leave(f"optimizer.name = {_short(optimizer)}", "priced as Adam")
+    if settings.get("enable_cpu_offload", default=False):
+        draft.set("training.offload", True)
+
+
+def _read_degrees(settings: _Settings, draft: Draft) -> None:
+    for degree in ("tensor", "pipeline", "context", "expert"):
+        count = settings.get(f"{degree}_parallel_degree", 1)
+        if count > 1:
+            draft.set(f"parallelism.{degree}", count)
+    if settings.get("expert_tensor_parallel_degree", 1) == 1 and (
+        {"parallelism.expert", "parallelism.tensor"} <= draft.values.keys()
+    ):
+        draft.set("parallelism.expert_tensor", 1)
+    if settings.get("enable_async_tensor_parallel", default=False) and (
+        draft.number("parallelism.tensor") > 1
+    ):
+        draft.set("parallelism.async_tensor", True)
+    if settings.get("fsdp_reshard_after_forward", "default") == "never":
+        draft.set("parallelism.reshard", False)
+    if settings.get("context_parallel_rotate_method", "allgather") == "allgather" and (
+        draft.number("parallelism.context") > 1
+    ):
+        draft.set("parallelism.context_method", "all-gather")
+
+
+def _read_schedule(settings: _Settings, draft: Draft, layers: int) -> None:
+    name = settings.get("pipeline_parallel_schedule", "1F1B")
+    if draft.number("parallelism.pipeline") == 1:
+        return
+    schedule = _SCHEDULES.get(name.lower())
+    if schedule is None:
+        draft.leave(f"pipeline_parallel_schedule = {_short(name)}", "priced as 1f1b")
+    draft.set("parallelism.schedule", schedule or "1f1b")
+    if schedule == "interleaved":
+        draft.set("parallelism.virtual_stages", _CHUNKS[schedule])
+    if schedule in {"1f1b", "gpipe", "interleaved", None}:
+        divide_blocks(draft, layers, counts_ends=True)
+
+
+def _read_recomputation(settings: _Settings, draft: Draft) -> None:
+    mode = settings.at("activation_checkpoint.mode", "selective")
+    option = str(settings.values.get("activation_checkpoint.selective_ac_option", "2"))
+    settings.used.add("activation_checkpoint.selective_ac_option")
+    if mode in {"none", "full"}:
+        draft.set("parallelism.recompute", mode)
+    elif mode == "selective" and option.isdecimal() and int(option) > 0:
+        draft.set("parallelism.recompute", "none")
+        chosen = {"match": "block", "blocks": f"::{option}", "recompute": "full"}
+        draft.set("parallelism.layers", [chosen])
+    elif mode != "selective":
+        draft.leave(f"activation_checkpoint.mode = {_short(mode)}", "as `selective`")
+
+
+def _read_batch(settings: _Settings, draft: Draft, text: str) -> None:
+    """Batch, replicas and the devices that they need."""
+    local = max(1, settings.get("batch_size", 0) or settings.get("local_batch_size", 8))
+    replicated = max(1, settings.get("data_parallel_replicate_degree", 1))
+    divided = settings.get("data_parallel_shard_degree", -1)
+    divided = settings.get("data_parallel_degree", divided)
+    inner = 1
+    for degree in ("tensor", "pipeline", "context"):
+        inner *= draft.number(f"parallelism.{degree}")
+    said = _SIZE.search(text)
+    devices = int(said[1]) if said else 0
+    if divided > 0:
+        devices = replicated * divided * inner
+    elif devices % (inner * replicated):
+        devices = 0
+    if not devices:
+        devices = inner * replicated * max(1, _PER_NODE // (inner * replicated))
+    replicas = devices // inner
+    if divided == 1:
+        draft.set("parallelism.zero", 0)
+    elif replicated > 1:
+        draft.set("parallelism.shard", max(1, replicas // replicated))
+    micro = local
+    if draft.number("parallelism.pipeline") > 1:
+        micro = max(1, settings.get("pipeline_parallel_microbatch_size", 1))
+        parts = settings.get("pipeline_parallel_microbatches", 0)
+        micro = max(1, local // parts) if parts else micro
+    draft.set("batch.micro", micro)
+    whole = settings.get("global_batch_size", -1)
+    plan = whole if whole > 0 else local * replicas
+    draft.set("batch.global", plan, "" if whole > 0 else f"{local} a replica")
+    draft.is_batch_local = whole <= 0
+    per_node = min(devices, _PER_NODE)
+    sizes = [(devices // per_node, per_node)] if devices % per_node == 0 else []
+    place(draft, Place(0, 0, text), sizes)
+
+
+def _reason(key: str) -> str:
+    parts = key.split(".")
+    prefixes = (".".join(parts[:count]) for count in range(len(parts), 0, -1))
+    found = (_REASONS[prefix] for prefix in prefixes if prefix in _REASONS)
+    return next(found, "not known here, and not priced")
+
+
+def _short(value: object) -> str:
+    text = " ".join(str(value).split())
+    return text if len(text) <= 60 else f"{text[:57]}..."

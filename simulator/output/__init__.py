@@ -1,0 +1,1 @@
+"""Presentation of a prediction: text reports, plots and the HTML page."""

@@ -1,0 +1,105 @@
+"""What the report says of a plan's whole run."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rehearsal.topologies.units import Ratio, dollars, format_duration, format_quantity
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.planning.tables.index import RunSection
+    from rehearsal.simulator.prediction.budget.cost import RunCost
+
+
+def cost_text(cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio]) -> str:
+    """Days, money, energy and carbon, and how often to save.
+
+    Args:
+        cost: of the run.
+        run: what the plan says of it.
+        interval: of the step time, over the time itself.
+    """
+    time = format_duration(cost.time_s)
+    low, high = (format_duration(share * cost.time_s) for share in interval)
+    lines = [f"  the whole run: {steps_text(cost)} in {time} ({low} … {high})"]
+    for name, value, why in cost_rows(cost, run):
+        lines.append(f"    {name:<22}{value:>12}  {why}".rstrip())
+    return "\n".join(lines)
+
+
+def cost_rows(cost: RunCost, run: RunSection) -> list[tuple[str, str, str]]:
+    """What a run takes beside its time: a name, the amount, and what it rests on."""
+    rows = (
+        ("money", _money(cost), _price(cost)),
+        ("energy", _energy(cost), _power(cost, run)),
+        ("carbon", _carbon(cost), _origin(cost, run)),
+        ("goodput", f"{cost.goodput:.1%}", _failures(cost, run)),
+        ("a checkpoint every", *_checkpoints(cost, run)),
+    )
+    return [row for row in rows if row[1]]
+
+
+def steps_text(cost: RunCost) -> str:
+    """Steps of a run, counted."""
+    return f"{cost.steps:,} step{'s' * (cost.steps != 1)}"
+
+
+def _money(cost: RunCost) -> str:
+    return "unknown" if cost.money is None else dollars(cost.money)
+
+
+def _price(cost: RunCost) -> str:
+    if cost.price is None:
+        return "no price of this device is known: set run.price"
+    text = f"${cost.price:.2f} a device-hour"
+    date = cost.price_source.partition(",")[0]
+    return f"{text} (on demand in {date}; own: run.price)" if date else text
+
+
+def _energy(cost: RunCost) -> str:
+    return "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")
+
+
+def _power(cost: RunCost, run: RunSection) -> str:
+    if cost.power_w is None:
+        return "no data sheet says what this device takes: set run.power"
+    device = format_quantity(cost.power_w, "W")
+    shares = f"{run.host_power:.0%} more for hosts, {run.cooling:.0%} for cooling"
+    return f"{device} a device, {shares}{_assumed(run, 'host_power', 'cooling')}"
+
+
+def _carbon(cost: RunCost) -> str:
+    return "" if cost.carbon_kg is None else format_quantity(cost.carbon_kg, "kg")
+
+
+def _origin(cost: RunCost, run: RunSection) -> str:
+    where = cost.carbon_source.partition(",")[0]
+    return f"CO2 equivalent, electricity of {where}" if run.region else "CO2 equivalent"
+
+
+def _failures(cost: RunCost, run: RunSection) -> str:
+    often = format_duration(cost.mean_time_to_failure_s)
+    restart = format_duration(run.restart)
+    assumed = _assumed(run, "node_mtbf", "restart")
+    others = f"; {cost.workers} workers go on alone" if cost.workers > 1 else ""
+    return f"a failure every {often}, {restart} to start again{others}{assumed}"
+
+
+def _checkpoints(cost: RunCost, run: RunSection) -> tuple[str, str]:
+    """The interval, and what it rests on."""
+    step_time = cost.training_s / cost.steps
+    interval = format_duration(cost.checkpoint_steps * step_time)
+    size = format_quantity(cost.checkpoint_bytes, "B")
+    pause = format_duration(cost.checkpoint_pause_s)
+    steps = f"{cost.checkpoint_steps:,} step{'s' * (cost.checkpoint_steps != 1)}"
+    text = f"{steps}; {size}, a pause of {pause}"
+    text += _assumed(run, "checkpoint_rate") if run.checkpoint_pause is None else ""
+    if cost.checkpoint_steps != cost.best_checkpoint_steps:
+        best = format_duration(cost.best_checkpoint_steps * step_time)
+        text += f"; best were {best}"
+    return interval, text
+
+
+def _assumed(run: RunSection, *names: str) -> str:
+    """Says so where one of some keys is left to its default."""
+    return "" if run.model_fields_set.issuperset(names) else " (assumed)"

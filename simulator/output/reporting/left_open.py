@@ -1,0 +1,71 @@
+"""Keys that a plan may say beside its training library, as no default can know them.
+
+They moved predictions of published runs by more than five points when only their model,
+machine and split were written down: what depends on the year of a run, or on how it was
+started.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.planning.building import has_attention, stores_scores
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies import catalogue
+
+_OF_NVIDIA = ("megatron", "nemo")
+"""How the names of libraries begin that have Megatron's pipelines."""
+_OLDER = {"h100-nemo-2025": "h100-nemo", "h100-2025": "h100"}
+"""Profiles of a library's software before 2025, by those that it has by itself."""
+_WHOLE = 3
+"""Stage of ZeRO that divides weights, too."""
+
+
+def left_open_notes(plan: Plan) -> list[str]:
+    """What else a plan under a library might say, in one note."""
+    library = plan.training.library
+    if library is None or plan.stage_times or plan.device_step:
+        return []
+    if not has_attention(plan.build_model()):
+        return []
+    found = [*_of_split(plan), *_of_year(plan)]
+    return [f"if the run had it, write {'; '.join(found)}"] * bool(found)
+
+
+def _of_split(plan: Plan) -> Iterator[str]:
+    """Flags with which Megatron is started for large runs."""
+    mesh, library = plan.parallelism, str(plan.training.library)
+    if not library.startswith(_OF_NVIDIA):
+        return
+    is_plain = library == "megatron-lm" and "zero" not in mesh.model_fields_set
+    if is_plain and _has_fp8(plan) and mesh.replicas > 1:
+        yield 'training.library = "megatron-recipe" (distributed optimizer)'
+    if not plan.model.fused_loss and "fused_loss" not in plan.model.model_fields_set:
+        yield "model.fused_loss = true"
+    blocks = len(plan.build_model().layers) - 2
+    if "schedule" not in mesh.model_fields_set and 1 < mesh.pipeline < blocks:
+        yield 'parallelism.schedule = "interleaved" and virtual_stages'
+
+
+def _of_year(plan: Plan) -> Iterator[str]:
+    """Software of other years than the library's defaults."""
+    model, cluster = plan.build_model(), plan.cluster
+    is_open = "profile" not in cluster.model_fields_set
+    is_a100 = catalogue.device(cluster.device).profile == "a100"
+    is_said = "attention" in plan.model.model_fields_set
+    if stores_scores(model):
+        if not is_said and "bf16" in catalogue.device(cluster.device).peak:
+            yield 'model.attention = "flash" (most runs since 2023)'
+    elif is_open and is_a100 and cluster.profile is None:
+        yield 'cluster.profile = "a100-2022" (FlashAttention of 2022)'
+        if not is_said:
+            yield 'model.attention = "materialized" (before that)'
+    is_whole = plan.training.library == "deepspeed" and plan.parallelism.zero == _WHOLE
+    if is_open and is_a100 and is_whole:
+        yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 of that year)'
+    if is_open and cluster.profile in _OLDER:
+        yield f'cluster.profile = "{_OLDER[cluster.profile]}" (before 2025)'
+
+
+def _has_fp8(plan: Plan) -> bool:
+    return "fp8" in catalogue.device(plan.cluster.device).peak

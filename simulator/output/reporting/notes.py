@@ -1,0 +1,290 @@
+"""What a person should know about a plan before reading numbers from it."""
+
+# ruff: noqa: PLC0415 - a plan on a switch loads no graphs
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from rehearsal.simulator.lowering.replicas.scheme import scheme_of
+from rehearsal.simulator.output.reporting.left_open import left_open_notes
+from rehearsal.simulator.planning.building import build_model
+from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.host_memory import HOST_MEMORY
+from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
+from rehearsal.simulator.planning.tables.value_types import RELAXED, SERVED
+from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.workers import workers_on
+from rehearsal.simulator.pricing.textbook import AUTO, usual_algorithm
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.profile_file import ignored_keys, load_profile
+from rehearsal.topologies.units import format_quantity
+
+_MAX_NODES = 4096  # beyond, routes are not looked at just to say something
+_MANY = 8  # devices of a node, which then often has several adapters
+_MOST_KEYS = 8
+_IDLE_ON_A_SWITCH = ("hop_latency", "routing", "multipath")
+
+
+def plan_notes(plan: Plan, engine: str) -> list[str]:
+    """All notes to read before a plan's prediction."""
+    return [
+        *left_out_notes(plan),
+        *model_notes(plan),
+        *node_file_notes(plan.cluster),
+        *library_notes(plan),
+        *left_open_notes(plan),
+        *adapter_notes(plan),
+        *profile_notes(plan),
+        *link_notes(plan),
+        *algorithm_notes(plan),
+        *topology_notes(plan),
+        *state_notes(plan),
+        *engine_notes(plan, engine),
+    ]
+
+
+def engine_notes(plan: Plan, engine: str) -> list[str]:
+    """Notes on what an engine leaves out of a plan."""
+    if engine != "analytical":
+        return []
+    alone = "the analytical engine prices"
+    notes = [f"{alone} messages alone: cross traffic is left out"]
+    shared = [f"{alone} kernels alone: that devices share cores is left out"]
+    cluster = plan.cluster
+    return notes * bool(cluster.background) + shared * bool(cluster.shared_cores)
+
+
+def state_notes(plan: Plan) -> list[str]:
+    """Notes on what a plan's replicas hold."""
+    return scheme_of(plan).notes()
+
+
+def model_notes(plan: Plan) -> list[str]:
+    """What a plan's network has in its own file and not in the prediction."""
+    source = plan.model.file and Path(plan.model.file).name
+    return [f"{source}: {note}" for note in build_model(plan.model).notes]
+
+
+def node_file_notes(cluster: ClusterSection) -> list[str]:
+    """What the file of a cluster's nodes says of them."""
+    file, network = cluster.read_topology_file(), cluster.network
+    if file is None:
+        return []
+    links = f"{cluster.fabric} between them" if cluster.fabric else ""
+    parts = [f"{cluster.devices_per_node} devices in a node", *([links] * bool(links))]
+    if file.inside.adapters and network and cluster.nodes > 1:
+        used, listed = network.adapters_per_node, file.inside.adapters
+        parts.append(f"{used} of its {listed} adapters join nodes")
+    return [f"{Path(cluster.topology_file or '').name}: {', '.join(parts)}"]
+
+
+def left_out_notes(*plans: Plan) -> list[str]:
+    """What was taken for keys that plans leave out, where it moves the answer."""
+    micro = [p.batch.micro for p in plans if "micro" not in p.batch.model_fields_set]
+    taken = []
+    if micro:
+        sizes = dict.fromkeys((min(micro), max(micro)))
+        sizes_text = " to ".join(map(str, sizes))
+        taken.append(f"micro-batches of {sizes_text}, the largest that fit if any do")
+    taken += dict.fromkeys(text for plan in plans for text in _taken(plan))
+    return [f"left out of the plan, and taken as usual: {'; '.join(taken)}"] * bool(
+        taken
+    )
+
+
+def _taken(plan: Plan) -> Iterator[str]:
+    """What one plan was given beside its micro-batches."""
+    mesh, cluster, network = plan.parallelism, plan.cluster, plan.cluster.network
+    if mesh.zero and not ("zero" in mesh.model_fields_set or plan.training.library):
+        where = " in each node" if mesh.shard < mesh.replicas else ""
+        yield f"parallelism.zero = {mesh.zero}{where}, as whole states do not fit"
+    has_file = cluster.topology_file is not None
+    if _recomputes_to_fit(plan):
+        yield 'parallelism.recompute = "full", as activations do not fit'
+    if cluster.fabric and not has_file and "fabric" not in cluster.model_fields_set:
+        yield f"{cluster.fabric} in a node"
+    if (
+        cluster.peer_to_peer is None
+        and cluster.devices_per_node > 1
+        and build_cluster(cluster).fabric.name == HOST_MEMORY
+    ):
+        yield f"{cluster.device} exchange through their host's memory"
+    if network and "network" not in cluster.model_fields_set:
+        if not has_file and "devices_per_node" not in cluster.model_fields_set:
+            yield "one device a node (cluster.devices_per_node)"
+        yield f"{network.adapters_per_node} x {network.link} on each"
+
+
+def _recomputes_to_fit(plan: Plan) -> bool:
+    """Whether blocks are computed again, which neither plan nor library says."""
+    mesh = plan.parallelism
+    is_given = "recompute" in mesh.model_fields_set
+    return mesh.recompute == "full" and not (
+        is_given or "parallelism.recompute" in library_defaults(dict(plan))
+    )
+
+
+def library_notes(plan: Plan) -> list[str]:
+    """What the plan's library sets of what the plan leaves out."""
+    taken = []
+    for key, value in library_defaults(dict(plan)).items():
+        section, _, name = key.partition(".")
+        if value != type(getattr(plan, section)).model_fields[name].default:
+            is_size = isinstance(value, float)  # of buckets
+            shown = format_quantity(value, "B") if is_size else value
+            taken.append(f"{name} = {toml_value(shown)}")
+    if not taken:
+        return []
+    return [f'library = "{plan.training.library}" sets {", ".join(taken)}']
+
+
+def adapter_notes(plan: Plan) -> list[str]:
+    """That several devices share one adapter which the plan did not ask for."""
+    cluster, network = plan.cluster, plan.cluster.network
+    if network is None or cluster.nodes == 1 or cluster.devices_per_node < _MANY:
+        return []
+    if "adapters_per_node" in network.model_fields_set:
+        return []
+    sharing = f"the {cluster.devices_per_node} devices of a node share one adapter"
+    if network.adapters_per_node == cluster.devices_per_node:
+        sharing = "each device has one, as such nodes are sold"
+    return [f"cluster.network.adapters_per_node is left out: {sharing}"]
+
+
+def profile_notes(plan: Plan) -> list[str]:
+    """That a profile's file says what nobody reads."""
+    notes = []
+    profiles = (plan.cluster.profile, plan.build_cluster().device.profile)
+    for name in dict.fromkeys(filter(None, profiles)):
+        if keys := ignored_keys(name):
+            more = ", ..." if len(keys) > _MOST_KEYS else ""
+            listed = ", ".join(keys[:_MOST_KEYS])
+            notes.append(f"{Path(name).name} has unknown keys, ignored: {listed}{more}")
+    return notes
+
+
+def link_notes(plan: Plan) -> list[str]:
+    """Notes on what may surprise about the link between nodes."""
+    cluster, network = plan.cluster, plan.cluster.network
+    if network is None or cluster.nodes == 1:
+        return []
+    sheet = catalogue.link(network.link)
+    rate = sheet.bandwidth if network.bandwidth is None else network.bandwidth
+    whole = rate * network.adapters_per_node
+    notes = []
+    link = plan.build_cluster().network
+    most = link.copy_rate
+    if cluster.devices_per_node > 1 and plan.synchronization.scheme == "all-reduce":
+        most = min(most, network.adapters_per_node * link.collective_rate)
+    if whole > most:
+        copied, offered = (format_quantity(r, "B/s") for r in (most, whole))
+        notes.append(
+            f"{network.link} is TCP: the processors of a node copy {copied}, however "
+            f"much its adapters carry ({offered}); roce links have no such copies"
+        )
+    is_alone = network.topology == "switch" or "bandwidth" in network.model_fields_set
+    if sheet.cables > 1 and not is_alone:
+        each = format_quantity(rate / sheet.cables, "B/s")
+        notes.append(
+            f'every cable of the topology "{network.topology}" is a whole '
+            f"{network.link}, whose {sheet.cables} cables have "
+            f"{format_quantity(rate, 'B/s')} together; write "
+            f'cluster.network.bandwidth = "{each}" for one of them'
+        )
+    return notes
+
+
+def algorithm_notes(plan: Plan) -> list[str]:
+    """That no all-reduce takes the algorithm that a plan asks for."""
+    sync, instead = plan.synchronization, scheme_of(plan).sums_otherwise
+    is_asked = "algorithm" in sync.model_fields_set and sync.algorithm != "ring"
+    if not is_asked or not instead:
+        return []
+    return [f"synchronization.algorithm is for all-reduce: {instead}"]
+
+
+def topology_notes(plan: Plan) -> list[str]:
+    """Notes on why the topology of a plan cannot matter, or which keys do nothing."""
+    network = plan.cluster.network
+    if network is None:
+        return []
+    if network.topology == "switch":
+        return _of_switch(plan, network)
+    sync = plan.synchronization
+    if sync.scheme in {*SERVED, "gossip"} or sync.groups:
+        return []  # their messages are no rings, or several
+    workers = workers_on(plan.cluster, sync.workers or plan.parallelism.data)
+    if sync.scheme in RELAXED and workers.nodes > 1:
+        return []  # there is a ring in each worker, and several between them
+    reason = _reason(plan, network)
+    return [f'the topology "{network.topology}" cannot matter: {reason}'] * bool(reason)
+
+
+def _of_switch(plan: Plan, network: NetworkSection) -> list[str]:
+    set_here = network.model_fields_set
+    keys = [f"cluster.network.{n}" for n in _IDLE_ON_A_SWITCH if n in set_here]
+    if not isinstance(plan.synchronization.ring_order, str):
+        keys.append("synchronization.ring_order")
+    why = 'on a "switch" every pair of nodes has a path of its own'
+    return [f"{key} changes nothing: {why}" for key in keys]
+
+
+def _reason(plan: Plan, network: NetworkSection) -> str:
+    """Reason why every topology gives the same; empty if it may not."""
+    cluster = plan.cluster
+    if cluster.nodes == 1:
+        return "the plan has one node, and nothing leaves it"
+    if cluster.background:
+        return ""
+    if cluster.nodes == 2 and network.topology != "file":
+        return "the plan has two nodes, and so one pair that communicates"
+    is_one_ring = (
+        plan.parallelism.pipeline * plan.parallelism.expert == 1
+        and plan.parallelism.context == 1
+        and cluster.devices_per_node % plan.parallelism.tensor == 0
+        and _sums_around_a_ring(plan)
+        and network.hop_latency == 0
+        and network.topology != "rail-optimized"
+        and cluster.nodes <= _MAX_NODES
+    )
+    if is_one_ring and _has_links_of_its_own(plan):
+        return (
+            "all that leaves a node is one ring, and every hop of it has links of "
+            "its own, as on a switch"
+        )
+    return ""
+
+
+def _sums_around_a_ring(plan: Plan) -> bool:
+    """Whether replicas sum around a ring, whatever the size."""
+    if plan.synchronization.algorithm != AUTO:
+        return plan.synchronization.algorithm == "ring"
+    cluster = plan.build_cluster()
+    profile = load_profile(plan.cluster.profile or cluster.device.profile)
+    return usual_algorithm("all-reduce", cluster, profile) == "ring"
+
+
+def _has_links_of_its_own(plan: Plan) -> bool:
+    """Whether no two hops of the nodes' ring share a link, nor is one slow."""
+    import numpy as np
+
+    from rehearsal.simulator.planning.machine_graph import build_wiring, sheet_rates
+    from rehearsal.topologies.graphs.network import CutError
+
+    cluster, order = plan.cluster, plan.synchronization.ring_order
+    assert cluster.network is not None
+    rates = sheet_rates(cluster)
+    wiring = build_wiring(cluster, rates)
+    # What `auto` finds is no worse than the order of ranks.
+    nodes = np.arange(cluster.nodes) if isinstance(order, str) else np.array(order)
+    ends = np.stack([nodes, np.roll(nodes, -1)], 1)
+    try:
+        loads = wiring.routes(ends).loads(1.0, wiring.network.num_links)
+    except CutError:
+        return False
+    width = rates.network * cluster.network.adapters_per_node
+    return bool((loads * width / wiring.bandwidth).max() <= 1 + 1e-9)

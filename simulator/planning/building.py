@@ -1,0 +1,237 @@
+"""The model that a plan names, with what the plan overrides in it."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from math import gcd
+from pathlib import Path
+
+from rehearsal.models import catalogue as networks
+from rehearsal.models.adapters import with_adapters
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.mixture import ExpertLinear
+from rehearsal.models.model import Layer, Model
+from rehearsal.models.operators import (
+    BatchedProduct,
+    Embedding,
+    Linear,
+    Operator,
+    Split,
+)
+from rehearsal.models.recurrence import ChunkedScan
+from rehearsal.simulator.planning.tables.index import (
+    ModelSection,
+    TrainingSection,
+)
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.text_files import decoded
+from rehearsal.topologies.units import parse_quantity
+
+_DIMENSIONS = tuple(
+    name
+    for name in ModelSection.model_fields
+    if name not in {"name", "family", "file", "adapter_rank", "adapter_matrices"}
+)
+_LARGEST_TEXT = "1 MB"
+_LARGEST = int(parse_quantity(_LARGEST_TEXT, "B"))
+
+
+def build_model(section: ModelSection) -> Model:
+    """Network of a plan; equal sections share one object.
+
+    Raises:
+        ValueError: an unknown name, a file that describes no network, or dimensions
+            that no such network has.
+    """
+    if section.file is None:
+        return _built(section, "")
+    # What a file says may change between two calls.
+    return _built(section, _content(section.file))
+
+
+@lru_cache(maxsize=256)
+def _built(section: ModelSection, config: str) -> Model:
+    """Network of a section, with its adapters."""
+    model = _whole(section, config)
+    rank, matrices = section.adapter_rank, section.adapter_matrices
+    if rank is not None:
+        is_compiled = section.kernels == "compiled"
+        return with_adapters(model, rank, matrices or "all", is_compiled=is_compiled)
+    if matrices is not None:
+        raise ValueError("adapter_matrices: there are no adapters without adapter_rank")
+    return model
+
+
+def _whole(section: ModelSection, config: str) -> Model:
+    """Network of a section and of the text of the file that it names."""
+    dimensions = {name: getattr(section, name) for name in _DIMENSIONS}
+    given = {name: value for name, value in dimensions.items() if value is not None}
+    if section.file is not None:
+        from rehearsal.models.huggingface import build_from_config  # noqa: PLC0415 - rarely needed
+
+        return build_from_config(config, given, Path(section.file).name)
+    name = section.name or section.family
+    assert name is not None
+    return networks.build(name, given)
+
+
+def with_usual_kernels(
+    model: Model,
+    section: ModelSection,
+    training: TrainingSection,
+    device: str,
+    stages: int,
+) -> Model:
+    """A network with the kernels that are usual on a device, where a plan names none.
+
+    Of joined normalisations, cuDNN has those for 16-bit numbers, and TensorFlow and
+    NVIDIA's MXNet use them. PyTorch does not, unless it compiles. Compilers of TPUs and
+    Gaudi do it for all. A stack of recurrent layers is run by cuDNN on a GPU.
+    """
+    if model.family == "lstm" and section.kernels is None:
+        from rehearsal.models.lstm import with_cells  # noqa: PLC0415 - only they need it
+
+        named = catalogue.device(device)
+        is_gpu = not (named.is_processor or named.has_compiler)
+        return with_cells(model, None, stages) if is_gpu else model
+    if model.family != "convolutional":
+        return model
+    if section.kernels in {None, "compiled"} and catalogue.device(device).has_compiler:
+        from rehearsal.models.convolutional.joined_norms import (  # noqa: PLC0415 - only they need it
+            with_joined_norms,
+            with_norms_in_convolutions,
+        )
+
+        if section.kernels is None:
+            model = with_joined_norms(model, "compiled")
+        return with_norms_in_convolutions(model)
+    if (
+        section.kernels is not None
+        or training.framework == "torch"
+        or training.precision not in {"fp16", "bf16"}
+    ):
+        return model
+    from rehearsal.models.convolutional.joined_norms import with_joined_norms  # noqa: PLC0415 - only they need it
+
+    return with_joined_norms(model, "fused-norm")
+
+
+def _content(file: str) -> str:
+    """Text of a network's file."""
+    name = Path(file).name
+    try:
+        with Path(file).open("rb") as opened:
+            content = opened.read(_LARGEST + 1)
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else str(error)
+        raise ValueError(f"file: {name} cannot be read: {reason}") from None
+    if len(content) > _LARGEST:
+        raise ValueError(f"file: {name} is larger than {_LARGEST_TEXT}")
+    try:
+        return decoded(content)
+    except UnicodeDecodeError:
+        raise ValueError(f"file: {name} is not UTF-8 text") from None
+
+
+def has_attention(model: Model) -> bool:
+    """Whether selective recomputation has anything to drop."""
+    return any(map(layer_has_attention, set(model.layers)))
+
+
+def layer_has_attention(layer: Layer) -> bool:
+    """Whether selective recomputation has anything to drop in a layer."""
+    return any(operator.is_core_attention for operator in layer.operators)
+
+
+def stores_scores(model: Model) -> bool:
+    """Whether attention stores scores, without which selective recomputation is idle.
+
+    Flash attention has sums of rows only to drop.
+    """
+    return any(
+        operator.is_core_attention and not isinstance(operator, FlashAttention)
+        for layer in set(model.layers)
+        for operator in layer.operators
+    )
+
+
+def divided(model: Model) -> dict[str, int]:
+    """Counts that tensor parallelism divides in `model`, by plan key or name.
+
+    The heads are those of the first block; all blocks have equally many.
+    """
+    return dict(_divided(model))
+
+
+@lru_cache(maxsize=256)
+def _divided(model: Model) -> dict[str, int]:
+    operators = _operators(model)
+    is_transformer = any(map(_head_width, operators))
+    counts: dict[str, int] = {}
+    for operator in operators:
+        for name, count in _division(operator, is_transformer=is_transformer).items():
+            counts[name] = gcd(counts.get(name, count), count)  # blocks may differ
+    if "qkv" in counts and is_transformer:
+        counts["kv_heads"] = gcd(*map(_kv_heads, operators)) or _packed(
+            operators, counts
+        )
+    following = _FOLLOWING if is_transformer else ()
+    return {name: count for name, count in counts.items() if name not in following}
+
+
+def _kv_heads(operator: Operator) -> int:
+    """Heads of keys and values in a flash kernel, else 0."""
+    if not isinstance(operator, FlashAttention):
+        return 0
+    return operator.kv_heads or operator.heads
+
+
+def _packed(operators: list[Operator], counts: dict[str, int]) -> int:
+    """Heads of keys and values in the columns of `qkv`, beside `heads` queries."""
+    head = next(filter(None, map(_head_width, operators)))
+    return (counts["qkv"] - counts["heads"] * head) // (2 * head)
+
+
+# Column-split matrices of a transformer; heads, vocabulary and widths divide them.
+_FOLLOWING = (
+    *("qkv", "q", "q up", "kv up", "fc1", "gate up", "shared gate up", "logits"),
+    *("state projection", "shared fc1"),
+)
+_WIDTHS = {"fc2": "feed_forward", "down": "feed_forward", "shared down": "shared width"}
+_WIDTHS["shared fc2"] = "shared width"
+
+
+def _head_width(operator: Operator) -> int:
+    """Features of a head where `operator` is core attention, else 0."""
+    match operator:
+        case BatchedProduct(is_core_attention=True, name="scores"):
+            return operator.inner
+        case FlashAttention():
+            return operator.width
+    return 0
+
+
+def _division(operator: Operator, *, is_transformer: bool) -> dict[str, int]:
+    """Count that tensor parallelism divides in one operator, by name."""
+    match operator:
+        case BatchedProduct(is_core_attention=True, name="scores"):
+            return {"heads": operator.batch}
+        case FlashAttention():
+            return {"heads": operator.heads}
+        case ChunkedScan():
+            return {"state heads": operator.recurrence.heads}
+        case Embedding(split=Split.VOCABULARY):
+            return {"vocabulary": operator.entries}
+        case ExpertLinear(split=Split.ROW):
+            return {"expert_feed_forward": operator.inner}
+        case Linear(split=Split.ROW) if is_transformer and operator.name in _WIDTHS:
+            return {_WIDTHS[operator.name]: operator.inner}
+        case Linear(split=Split.COLUMN):
+            return {operator.name: operator.columns}
+    return {}
+
+
+def _operators(model: Model) -> list[Operator]:
+    """Operators of the distinct layers of `model`."""
+    layers = {id(layer): layer for layer in model.layers}.values()
+    return [operator for layer in layers for operator in layer.operators]

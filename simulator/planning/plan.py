@@ -1,0 +1,241 @@
+"""What to train, how to split it and on what: the one input of every prediction.
+
+    plan = Plan.load("plans/gpt-175b-512gpu.toml")
+    plan.replace({"parallelism.tensor": 4, "parallelism.pipeline": 16})
+
+A `Plan` that exists is valid: its keys are right, and fit together. What is wrong with
+one that does not is a `PlanError` with every fault, its place and its remedy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any, ClassVar, Self
+
+from typing_extensions import override
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.building import build_model, with_usual_kernels
+from rehearsal.simulator.planning.chosen_blocks import with_chosen_blocks
+from rehearsal.simulator.planning.gradient_formats import settled_formats
+from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.libraries import (
+    library_defaults,
+    with_library,
+    with_library_named,
+)
+from rehearsal.simulator.planning.micro_batches import settled_batch, with_size
+from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.rules.checks import (
+    faults_between,
+    settled,
+)
+from rehearsal.simulator.planning.tables.index import (
+    BatchSection,
+    ClusterSection,
+    DeviceStepSection,
+    ExpectSection,
+    ModelSection,
+    ParallelismSection,
+    RunSection,
+    StageTimesSection,
+    SynchronizationSection,
+    TrainingSection,
+)
+from rehearsal.simulator.planning.tables.section import Field
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.planning.text.dumping import to_toml
+from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
+from rehearsal.simulator.planning.text.reading import TRAINING
+from rehearsal.simulator.planning.whole_layers import with_whole_layers
+from rehearsal.topologies.hardware import Cluster
+
+__all__ = ["Plan"]
+
+
+class Plan(PlanFile):
+    """A training job on a cluster; every number in SI base units.
+
+    Fields:
+        title, description: for people.
+        model: the network.
+        batch: samples of a step, and of a micro-batch [1].
+        parallelism: the mesh and the pipeline; `data` is worked out if left out.
+        training: number formats and optimizer.
+        synchronization: how replicas agree.
+        stage_times: profiled times that replace the prices of passes, if any.
+        device_step: measured step of one device that sets the pace, if any.
+        cluster: the hardware.
+        run: how long it trains, and at what price and risk, if it says so.
+        expect: bounds that the prediction has to keep.
+    """
+
+    kind: ClassVar = TRAINING
+    model: ModelSection
+    batch: BatchSection
+    parallelism: ParallelismSection = Field(default_factory=ParallelismSection)
+    training: TrainingSection = Field(default_factory=TrainingSection)
+    synchronization: SynchronizationSection = Field(
+        default_factory=SynchronizationSection
+    )
+    stage_times: StageTimesSection | None = None
+    device_step: DeviceStepSection | None = None
+    cluster: ClusterSection
+    run: RunSection | None = None
+    expect: ExpectSection = Field(default_factory=ExpectSection)
+
+    @override
+    def _settle(self) -> None:
+        """Refuse sections that do not fit, and work out what was left out."""
+        object.__setattr__(self, "read_tables", dict(self))
+        sections = with_library(self.read_tables)
+        faults = faults_between(sections)
+        if faults:
+            raise PlanError(with_library_named(faults, sections))
+        # The record is frozen for everyone else; nobody has seen it yet.
+        for name, section in sections.items():
+            object.__setattr__(self, name, section)
+        complete = settled(self.parallelism, self.cluster, self.synchronization)
+        object.__setattr__(self, "parallelism", complete)
+        batch = settled_batch(self.batch, complete, complete.data)
+        object.__setattr__(self, "batch", batch)
+        training = settled_formats(self.training, batch, complete)
+        object.__setattr__(self, "training", training)
+
+    @property
+    def is_run(self) -> bool:
+        """Whether its step is that of workers that are apart, or unlike."""
+        return self.synchronization.scheme in RELAXED or self.cluster.is_uneven
+
+    @property
+    def world_size(self) -> int:
+        """Devices that take part: tensor x context x data x pipeline [1]."""
+        degrees = self.parallelism.degrees
+        return int(degrees.plane) * self.parallelism.pipeline
+
+    @property
+    def num_microbatches(self) -> int:
+        """Micro-batches that a replica processes in one step [1]."""
+        return self.batch.global_ // (self.batch.micro * self.parallelism.data)
+
+    def with_micro_batches(self, size: int) -> Self:
+        """A plan with micro-batches of another size, which still count as left out."""
+        batch = with_size(self.batch, size)
+        training = settled_formats(self.training, batch, self.parallelism)
+        return self.model_copy(update={"batch": batch, "training": training})
+
+    def with_divided_states(self, stage: int, group: int | None = None) -> Self:
+        """A plan whose replicas divide states by ZeRO, which still counts as left out.
+
+        Args:
+            stage: of ZeRO.
+            group: devices that divide them; all replicas if left out [1].
+
+        Raises:
+            PlanError: something else in the plan does not go with that.
+        """
+        changes = {"parallelism.zero": stage}
+        if group is not None:
+            changes["parallelism.shard"] = group
+        mesh = self.replace(changes).parallelism
+        given = set(mesh.model_fields_set) - {"zero", "shard"}
+        divided = type(mesh).model_construct(_fields_set=given, **dict(mesh))
+        return self.model_copy(update={"parallelism": divided})
+
+    def with_recomputation(self) -> Self:
+        """A plan that computes all blocks again, which still counts as left out.
+
+        Raises:
+            PlanError: something else in the plan does not go with that.
+        """
+        mesh = self.replace({"parallelism.recompute": "full"}).parallelism
+        given = set(mesh.model_fields_set) - {"recompute"}
+        changed = type(mesh).model_construct(_fields_set=given, **dict(mesh))
+        return self.model_copy(update={"parallelism": changed})
+
+    def build_model(self) -> Model:
+        """Network; equal sections share one object.
+
+        Blocks of which the plan speaks by number are told apart, and layers that
+        tensor ranks are not to divide have no split.
+        """
+        model = with_usual_kernels(
+            build_model(self.model),
+            self.model,
+            self.training,
+            self.cluster.device,
+            self.parallelism.num_stages,
+        )
+        model = with_chosen_blocks(model, self.parallelism)
+        return with_whole_layers(model, self.parallelism.layers)
+
+    def build_cluster(self) -> Cluster:
+        """Hardware, with the plan's own bandwidth and latency in it."""
+        return build_cluster(self.cluster, has_grpc=self.has_grpc)
+
+    @property
+    def has_grpc(self) -> bool:
+        """Whether servers are TensorFlow's, which keep variables whole."""
+        is_torch = self.training.framework == "torch"
+        return self.synchronization.whole_variables and not is_torch
+
+    def dump(self) -> str:
+        """Plan as TOML text, defaults included.
+
+        What was worked out and not given stays left out, so that the text reads
+        back as a plan equal to this one in every respect.
+        """
+        return to_toml(self._given())
+
+    @property
+    def content_hash(self) -> str:
+        """SHA-256 of what sets the plan apart from one of defaults, in hex.
+
+        Values that were worked out are part of it, and what the files that the plan
+        names contain. So a key that is new to this version changes no hash.
+        """
+        tables = self.model_dump(
+            by_alias=True, exclude_none=True, exclude_defaults=True
+        )
+        if "algorithm" not in self.synchronization.model_fields_set:
+            tables.get("synchronization", {}).pop("algorithm", None)
+        text = to_toml(fingerprinted(self.written(tables)))
+        return hashlib.sha256(text.encode()).hexdigest()
+
+    @property
+    def has_files(self) -> bool:
+        """Whether part of it is in files, which may change, or may be."""
+        cluster, network = self.cluster, self.cluster.network
+        tables = {
+            "model": vars(self.model),
+            "synchronization": vars(self.synchronization),
+            "cluster": {**vars(cluster), "network": network and vars(network)},
+        }
+        return bool(cluster.stragglers or cluster.background) or has_files(tables)
+
+    def _given(self) -> dict[str, Any]:
+        """Tables with defaults, but without what was worked out."""
+        tables = self.model_dump(by_alias=True, exclude_none=True)
+        for section, key in (
+            ("parallelism", "data"),
+            ("parallelism", "shard"),
+            ("training", "gradient_precision"),
+            ("batch", "micro"),
+            ("synchronization", "algorithm"),
+            ("cluster", "fabric"),
+            ("cluster", "network"),
+            *(key.split(".") for key in library_defaults(dict(self))),
+        ):
+            if key not in getattr(self, section).model_fields_set:
+                tables[section].pop(key, None)
+        mesh = self.parallelism
+        if mesh.zero and "zero" not in mesh.model_fields_set:
+            tables["parallelism"].pop("zero", None)
+        if mesh.recompute != "none" and "recompute" not in mesh.model_fields_set:
+            tables["parallelism"].pop("recompute", None)
+        network = self.cluster.network
+        is_open = network and "adapters_per_node" not in network.model_fields_set
+        if self.training.library and is_open:
+            tables["cluster"].get("network", {}).pop("adapters_per_node", None)
+        return self.written(tables)

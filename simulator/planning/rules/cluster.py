@@ -1,0 +1,174 @@
+"""Whether the hardware of a plan is known, and has all the links that it needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.rules.background import background_faults
+from rehearsal.simulator.planning.rules.network import network_faults, num_network_nodes
+from rehearsal.simulator.planning.rules.node import node_faults
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, shown
+from rehearsal.simulator.planning.text.hints import (
+    choices,
+    folded_name,
+    nearest,
+    nearest_product,
+)
+from rehearsal.simulator.planning.text.positions import finder
+from rehearsal.simulator.planning.text.syntax import syntax_fault
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import FaultySheet, NotToml, UnknownName
+from rehearsal.topologies.profile_file import (
+    UnknownProfileError,
+    is_file_name,
+    load_profile,
+    profile_names,
+)
+
+_GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
+_CALIBRATE = "`simulate calibrate --out FILE.toml` writes one"
+
+
+def cluster_faults(cluster: ClusterSection) -> Iterator[Fault]:
+    """Unknown or missing devices, links and profiles."""
+    yield from name_fault("cluster.device", "device", cluster.device)
+    yield from _profile_fault(cluster.profile)
+    nodes, devices = cluster.nodes, cluster.devices_per_node
+    if cluster.num_devices > MAX_DEVICES:
+        problem = f"{nodes} x {devices} = {cluster.num_devices} devices"
+        yield Fault("cluster.nodes", problem, f"at most {MAX_DEVICES} are simulated")
+    if cluster.fabric is not None:
+        near = _usual_fabric(cluster)
+        yield from name_fault("cluster.fabric", "link", cluster.fabric, near)
+    if cluster.network is not None:
+        yield from name_fault("cluster.network.link", "link", cluster.network.link)
+    elif nodes > 1 and _is_known("device", cluster.device):
+        problem = f"the table is missing: {nodes} nodes need a network between them"
+        remedy = 'add [cluster.network] with link = "infiniband-hdr"'
+        yield Fault("cluster.network", problem, remedy, involves=("cluster.nodes",))
+    yield from straggler_faults(cluster)
+    for name in ("pcie", "bridge", "socket"):
+        link = getattr(cluster.node, name, None)
+        if link is not None:
+            yield from name_fault(f"cluster.node.{name}", "link", link)
+
+
+def straggler_faults(cluster: ClusterSection) -> Iterator[Fault]:
+    """Faults in which nodes are unlike the others."""
+    for number, straggler in enumerate(cluster.stragglers):
+        key = f"cluster.stragglers[{number}]"
+        if (straggler.nodes is None) == (straggler.share is None):
+            problem = "says which nodes either by number or by share"
+            yield Fault(key, problem, "add nodes = [3], or share = 0.03")
+        for node in straggler.nodes or ():
+            if node >= cluster.nodes:
+                problem = f"node {node}, but the cluster has {cluster.nodes}"
+                remedy, nodes = f"at most {cluster.nodes - 1}", ("cluster.nodes",)
+                yield Fault(f"{key}.nodes", problem, remedy, involves=nodes)
+        if straggler.device is not None:
+            yield from name_fault(f"{key}.device", "device", straggler.device)
+
+
+def machine_faults(cluster: ClusterSection) -> Iterator[Fault]:
+    """Faults in the graphs of a cluster whose links are known."""
+    units = catalogue.device(cluster.device).num_units
+    if cluster.cores is not None and cluster.cores > units:
+        problem = f"{cluster.device} has {units}, and {cluster.cores} are to compute"
+        yield Fault("cluster.cores", problem, f"at most {units}")
+    yield from _peer_faults(cluster)
+    wrong = [*network_faults(cluster), *node_faults(cluster)]
+    yield from wrong
+    if cluster.background and not wrong:
+        yield from background_faults(cluster, num_network_nodes(cluster))
+
+
+def _peer_faults(cluster: ClusterSection) -> Iterator[Fault]:
+    """Whether it can be said that devices of a node reach each other's memory."""
+    key, device = "cluster.peer_to_peer", catalogue.device(cluster.device)
+    if cluster.peer_to_peer is None:
+        return
+    kind = catalogue.link(cluster.fabric).kind if cluster.fabric else "pcie"
+    if cluster.node is not None:
+        problem = "is not for a graph inside a node, whose links carry all messages"
+        graph = "cluster.topology_file" if cluster.topology_file else "cluster.node"
+        yield Fault(key, problem, "leave it out", involves=(graph,))
+    elif device.is_processor or kind not in _GPU_FABRICS:
+        problem = "is for GPUs that NVLink, PCIe or xGMI joins"
+        involves = ("cluster.device", "cluster.fabric")
+        yield Fault(key, problem, "leave it out", involves=involves)
+    elif not cluster.peer_to_peer and not device.host:
+        problem = f"false, but nothing says what joins {cluster.device} to its host"
+        remedy = 'add host = "pcie-5-x16" to its data sheet'
+        yield Fault(key, problem, remedy, involves=("cluster.device",))
+
+
+def _profile_fault(name: str | None) -> Iterator[Fault]:
+    if name is not None and is_file_name(name):
+        try:
+            load_profile(name)
+        except UnknownProfileError as error:
+            yield Fault("cluster.profile", str(error), _CALIBRATE)
+    elif name is not None and name not in profile_names():
+        remedy = choices(name, profile_names(), "`simulate list profiles`")
+        yield Fault("cluster.profile", f"unknown profile {shown(name)}", remedy)
+
+
+def _device_file_fault(key: str, name: str) -> Iterator[Fault]:
+    """Faults of a file that holds no device, or no profile of it."""
+    try:
+        load_profile(catalogue.device(name).profile)
+    except (NotToml, FaultySheet) as error:
+        for fault in _sheet_faults(error):
+            yield Fault(key, fault.text(error.file.name))
+    except (UnknownProfileError, UnknownName) as error:
+        yield Fault(key, str(error), _CALIBRATE)
+
+
+def _sheet_faults(error: NotToml | FaultySheet) -> list[Fault]:
+    """Faults in a device's file, in the order in which they stand there."""
+    text = error.file.read_text("utf-8")
+    if isinstance(error, NotToml):
+        return [syntax_fault(text, error.reason)]
+    find = finder(text)
+    places = [find(fault.path)[0] for fault in error.faults]
+    return [
+        Fault(".".join(path), problem, remedy, *place)
+        for place, (path, problem, remedy) in sorted(
+            zip(places, error.faults, strict=True)
+        )
+    ]
+
+
+def _usual_fabric(cluster: ClusterSection) -> str:
+    """Link that nodes of the plan's device usually have."""
+    try:
+        return catalogue.device(cluster.device).fabric
+    except UnknownName:
+        return "nvlink-3"
+
+
+def name_fault(key: str, kind: str, name: str, usual: str = "") -> Iterator[Fault]:
+    """That a name is unknown; if `usual` begins with it, that was meant."""
+    if kind == "device" and is_file_name(name):
+        yield from _device_file_fault(key, name)
+        return
+    if _is_known(kind, name):
+        return
+    names = catalogue.device_names() if kind == "device" else catalogue.link_names()
+    small = folded_name(name)
+    if _is_known(kind, small):
+        names = (small, *names)  # it may be an alias, such as h100 for H100
+    near = usual if usual.startswith(small) else None
+    find = nearest_product if kind == "device" else nearest
+    remedy = choices(name, names, f"`simulate list {kind}s`", near, find)
+    yield Fault(key, f"unknown {kind} {shown(name)}", remedy)
+
+
+def _is_known(kind: str, name: str) -> bool:
+    try:
+        catalogue.device(name) if kind == "device" else catalogue.link(name)
+    except UnknownName:
+        return False
+    return True

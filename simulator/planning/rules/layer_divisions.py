@@ -1,0 +1,98 @@
+"""Whether layers can divide states, tokens and experts otherwise than a plan's others.
+
+A choice that is true in any case, such as `expert = 1` where no plan divides experts,
+is no fault, so that degrees can be varied under it; one that no layer could follow is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.mixture import ExpertLinear
+from rehearsal.models.model import Layer, Model
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.layer_settings import layer_settings, named_by
+from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismSection
+
+_INVOLVES = ("parallelism.zero",)
+
+
+def layer_division_faults(
+    parallelism: ParallelismSection, model: Model
+) -> Iterator[Fault]:
+    """Choices that the layers they name cannot follow, or that say nothing.
+
+    Args:
+        parallelism: with the choices.
+        model: with its blocks told apart.
+    """
+    for index, rule in enumerate(parallelism.layers):
+        key = f"parallelism.layers[{index}]"
+        named = named_by(rule, index, model)
+        yield from _token_faults(rule, key, named)
+        yield from _state_faults(parallelism, rule, key, named)
+        if rule.zero is not None:
+            yield from _table_faults(parallelism, model, key, named)
+
+
+def _token_faults(rule: LayerSection, key: str, named: list[Layer]) -> Iterator[Fault]:
+    """Choices of tokens and experts."""
+    operators = [operator for layer in named for operator in layer.operators]
+    outside_blocks = next((layer for layer in named if layer.role != "block"), None)
+    if rule.context and outside_blocks:
+        problem = f"{outside_blocks.name} is no block, and divides its tokens as all do"
+        yield Fault(f"{key}.context", problem, "match blocks only")
+    if rule.context and rule.context_method:
+        problem = "layers of whole samples have all keys and values"
+        yield Fault(f"{key}.context_method", problem, "leave one of the two out")
+    elif named and rule.context_method and not _any_of(FlashAttention, operators):
+        problem = "these layers have no attention over several devices' tokens"
+        yield Fault(f"{key}.context_method", problem, "leave it out")
+    if named and rule.expert and not _any_of(ExpertLinear, operators):
+        problem = "these layers have no experts"
+        yield Fault(f"{key}.expert", problem, "leave it out")
+
+
+def _any_of(kind: type, operators: Sequence[object]) -> bool:
+    return any(isinstance(operator, kind) for operator in operators)
+
+
+def _state_faults(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, named: list[Layer]
+) -> Iterator[Fault]:
+    """Choices of how many replicas divide the states."""
+    if rule.zero is not None and rule.zero > parallelism.zero:
+        problem = f"{rule.zero}, but all other layers have zero = {parallelism.zero}"
+        remedy = f"write zero = {rule.zero} for all, and less for the others"
+        yield Fault(f"{key}.zero", problem, remedy, involves=_INVOLVES)
+    elif rule.reshard is not None:
+        yield from _reshard_faults(parallelism, rule, key, named)
+
+
+def _reshard_faults(
+    parallelism: ParallelismSection, rule: LayerSection, key: str, named: list[Layer]
+) -> Iterator[Fault]:
+    """A reshard of layers that are never gathered."""
+    divided = {layer_settings(parallelism, layer).zero for layer in named}
+    if 3 in divided or not named:
+        return
+    said = "true" if rule.reshard else "false"
+    problem = f"{said}, but parameters of these layers are not divided"
+    remedy = "write zero = 3, or leave it out"
+    yield Fault(f"{key}.reshard", problem, remedy, involves=_INVOLVES)
+
+
+def _table_faults(
+    parallelism: ParallelismSection, model: Model, key: str, named: list[Layer]
+) -> Iterator[Fault]:
+    """Layers that share a table and divide it differently."""
+    by_name = {layer.name: layer for layer in model.layers}
+    for layer in model.layers:
+        source = by_name.get(layer.tied_to or "")
+        if source is None or not {layer, source} & set(named):
+            continue
+        pair = (layer, source)
+        if len({layer_settings(parallelism, one).zero for one in pair}) > 1:
+            problem = f"{layer.name} shares its table with {source.name}"
+            yield Fault(f"{key}.zero", problem, "match both, or neither")

@@ -1,0 +1,67 @@
+"""Whether the model of a plan can be built: one source, and dimensions that agree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.models import catalogue as networks
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.building import build_model
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.hints import choices, nearest_product
+
+_OTHERS = (
+    "`simulate list models`; of any other, Hugging Face's config.json goes into"
+    " model.file"
+)
+
+
+def model_faults(model: ModelSection) -> Iterator[Fault]:
+    """Faults that keep the model from being built."""
+    sources = [name for name in ("name", "family", "file") if getattr(model, name)]
+    if len(sources) > 1:
+        problem = f"both a {sources[0]} and a {sources[1]} are given"
+        second = (f"model.{sources[1]}",)
+        yield Fault("model", problem, "keep one of the two", involves=second)
+    elif model.family:
+        yield from _family_faults(model, model.family)
+    elif model.file:
+        yield from _dimension_faults(model)
+    elif not model.name:
+        problem = "needs a name, or a family with its dimensions"
+        remedy = 'add name = "gpt3-175b"; `simulate list models` lists all'
+        yield Fault("model", problem, remedy)
+    elif model.name in networks.FAMILIES:
+        problem = f"'{model.name}' is a family, not a published model"
+        yield Fault("model.name", problem, f'write family = "{model.name}"')
+    elif not networks.is_published(model.name):
+        known = networks.names()
+        remedy = choices(model.name, known, _OTHERS, find=nearest_product)
+        yield Fault("model.name", f"unknown model {shown(model.name)}", remedy)
+    else:
+        yield from _dimension_faults(model)
+
+
+def _family_faults(model: ModelSection, family: networks.Family) -> Iterator[Fault]:
+    needed = networks.NEEDED_KEYS[family]
+    lacking = [name for name in needed if getattr(model, name) is None]
+    if lacking:
+        problem = f"the {family} family needs {', '.join(needed)}"
+        remedy = f"add {', '.join(lacking)}"
+        yield Fault("model.family", problem, remedy)
+    else:
+        yield from _dimension_faults(model)
+
+
+def _dimension_faults(model: ModelSection) -> Iterator[Fault]:
+    """Faults that the model's builder raises; it names the dimension first."""
+    try:
+        build_model(model)
+    except ValueError as error:
+        name, colon, problem = str(error).partition(": ")
+        if colon and name in ModelSection.model_fields:
+            source = ("model.name", "model.family", "model.file")
+            yield Fault(f"model.{name}", problem, involves=source)
+        else:
+            yield Fault("model", str(error), involves=("model.name", "model.family"))

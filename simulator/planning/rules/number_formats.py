@@ -1,0 +1,70 @@
+"""Whether the device offers the plan's number formats, and whether they agree."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.tables.model import ModelSection
+from rehearsal.simulator.planning.tables.training import TrainingSection
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.device_file import UnknownName
+from rehearsal.topologies.device_table import FORMATS
+
+_FIXED = {"fixed16": 16, "fixed8": 8}  # bits
+
+
+def fixed_point_faults(training: TrainingSection) -> Iterator[Fault]:
+    """Faults where fixed point meets keys that exclude or need it."""
+    own, sent = training.precision, training.gradient_precision
+    bits, fraction = _FIXED.get(own), training.fraction
+    involves = ("training.precision",)
+    if fraction is not None and bits is None:
+        problem = f"{own} numbers have no fixed point"
+        remedy = 'write precision = "fixed16", or leave fraction out'
+        yield Fault("training.fraction", problem, remedy, involves=involves)
+    elif fraction is not None and bits is not None and fraction >= bits:
+        problem = f"{own} numbers have {bits} bits, with that of the sign"
+        yield Fault(
+            "training.fraction", problem, f"at most {bits - 1}", involves=involves
+        )
+    if own != sent and {own, sent} & _FIXED.keys():
+        problem = f"gradients in {training.gradient_precision} do not go with"
+        problem += f" {training.precision}: fixed-point training has one format"
+        remedy = "leave gradient_precision out"
+        yield Fault("training.gradient_precision", problem, remedy, involves=involves)
+
+
+def scale_faults(model: ModelSection, training: TrainingSection) -> Iterator[Fault]:
+    """That only Transformer Engine's fp8 has scales to agree on."""
+    has_scales = training.precision == "fp8" and model.kernels == "engine"
+    if training.scale_group == "none" or has_scales:
+        return
+    yield Fault(
+        "training.scale_group",
+        "only fp8 by Transformer Engine's kernels has scales that ranks agree on",
+        'leave it out, or write precision = "fp8" and kernels = "engine"',
+        involves=("training.precision", "model.kernels"),
+    )
+
+
+def precision_faults(
+    training: TrainingSection, cluster: ClusterSection
+) -> Iterator[Fault]:
+    """Fault if the device has no units for the plan's number format."""
+    try:
+        peak = catalogue.device(cluster.device).peak
+    except UnknownName:
+        return
+    if training.precision in peak:
+        return
+    is_default = "precision" not in training.model_fields_set
+    precision = f"{training.precision}{' (the default)' if is_default else ''}"
+    built = [name for name in FORMATS if name in peak]
+    yield Fault(
+        "training.precision",
+        f"{cluster.device} does not offer {precision}",
+        f"allowed on it: {', '.join(built)}",
+        involves=("cluster.device",),
+    )

@@ -1,0 +1,119 @@
+"""What parameter servers ask of a plan, and what of them is not built yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.rules.cluster import name_fault
+from rehearsal.simulator.planning.rules.network import num_network_nodes
+from rehearsal.simulator.planning.tables.index import (
+    ClusterSection,
+    ParallelismSection,
+    StageTimesSection,
+    SynchronizationSection,
+)
+from rehearsal.simulator.planning.tables.value_types import SERVED
+from rehearsal.topologies.catalogue import device
+
+_SCHEME = "synchronization.scheme"
+_HOST = "synchronization.server_device"
+_PROCESSOR = 'name a processor, such as "xeon-e5-2670"'
+_PROBLEM = "parameter servers and {} are not built together yet"
+
+
+def server_faults(
+    synchronization: SynchronizationSection,
+    parallelism: ParallelismSection | None,
+    cluster: ClusterSection | None,
+    stage_times: StageTimesSection | None,
+) -> Iterator[Fault]:
+    """Faults where keys do not go with parameter servers, or only with them."""
+    if synchronization.scheme not in SERVED:
+        return
+    if synchronization.server_device is not None:
+        yield from _device_faults(synchronization, synchronization.server_device)
+    elif synchronization.scheme == "project-adam":
+        problem = "project-adam's servers multiply matrices, and nothing says on what"
+        yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
+    if cluster:
+        yield from _places(synchronization, cluster)
+    if synchronization.scheme != "parameter-server":
+        return
+    problem = _PROBLEM
+    mesh = parallelism
+    if mesh and mesh.expert > 1:
+        text, keys = problem.format("divided experts"), ("parallelism.expert",)
+        yield Fault(_SCHEME, text, "write expert = 1", involves=keys)
+    if mesh and mesh.layers:
+        text, keys = problem.format("layers by name"), ("parallelism.layers",)
+        yield Fault(_SCHEME, text, "leave [[parallelism.layers]] out", involves=keys)
+    if mesh and mesh.zero:
+        text, keys = problem.format("divided states"), ("parallelism.zero",)
+        yield Fault(_SCHEME, text, "write zero = 0", involves=keys)
+    if stage_times:
+        text = problem.format("[stage_times]")
+        yield Fault(_SCHEME, text, "write [device_step]", involves=("stage_times",))
+
+
+def _device_faults(
+    synchronization: SynchronizationSection, name: str
+) -> Iterator[Fault]:
+    """Faults in what the hosts of dedicated servers are."""
+    if not synchronization.dedicated_servers:
+        problem = (
+            "servers are processes on the cluster's nodes, and have no other hosts"
+        )
+        remedy = "write dedicated_servers = true, or leave server_device out"
+        dedicated = ("synchronization.dedicated_servers",)
+        yield Fault(_HOST, problem, remedy, involves=dedicated)
+    unknown = list(name_fault(_HOST, "device", name))
+    yield from unknown
+    multiplies = synchronization.scheme == "project-adam"
+    if multiplies and not unknown and "fp32" not in device(name).peak:
+        problem = f"{name} has no rate for fp32, in which servers multiply"
+        yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
+
+
+def host_faults(
+    synchronization: SynchronizationSection, cluster: ClusterSection
+) -> Iterator[Fault]:
+    """Faults where a valid graph has no hosts for dedicated servers."""
+    keys, network = synchronization, cluster.network
+    if keys.scheme not in SERVED or not keys.dedicated_servers:
+        return
+    is_graph = network and network.topology != "switch" and cluster.nodes > 1
+    if not is_graph or keys.bandwidth is not None:
+        return
+    if keys.scheme == "parameter-server" and cluster.background:
+        problem = "servers on hosts of their own and cross traffic are not built"
+        problem, remedy = f"{problem} together yet", "leave it out"
+        yield Fault("cluster.background", problem, remedy, involves=(_SCHEME,))
+        return
+    count, spare = keys.servers or cluster.nodes, num_network_nodes(cluster)
+    spare -= cluster.nodes
+    if count > spare:
+        problem = f"{count} servers on a graph with {spare} hosts beside its nodes"
+        remedy = "a larger graph, or dedicated_servers = false"
+        involved = ("synchronization.servers", "cluster.network.topology")
+        yield Fault(
+            "synchronization.dedicated_servers", problem, remedy, involves=involved
+        )
+
+
+def _places(
+    synchronization: SynchronizationSection, cluster: ClusterSection
+) -> Iterator[Fault]:
+    """Faults in where servers are."""
+    count = synchronization.servers
+    copies, most = synchronization.copies, count or cluster.nodes
+    if synchronization.scheme == "project-adam" and copies > most:
+        text = f"{copies} copies, each on another server, but there are {most} servers"
+        remedy, servers = f"at most {most}", ("synchronization.servers",)
+        yield Fault("synchronization.copies", text, remedy, involves=servers)
+    if synchronization.dedicated_servers or count is None:
+        return
+    if count > cluster.nodes:
+        text = f"{count} servers, each on a node, but the cluster has {cluster.nodes}"
+        remedy, nodes = f"at most {cluster.nodes}", ("cluster.nodes",)
+        yield Fault("synchronization.servers", text, remedy, involves=nodes)

@@ -1,0 +1,282 @@
+"""What a scheme of synchronisation asks of a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.tables.index import (
+    BatchSection,
+    ClusterSection,
+    StageTimesSection,
+    SynchronizationSection,
+)
+from rehearsal.simulator.planning.tables.value_types import RELAXED
+
+_SCHEME = "synchronization.scheme"
+_WORKERS = "synchronization.workers"
+_SPLITS = tuple(f"parallelism.{name}" for name in ("tensor", "pipeline", "context"))
+_OF_SERVERS = ("servers", "dedicated_servers", "server_device", "whole_variables")
+_SOCKETS = ("qpi", "upi")  # links that keep the caches of processors coherent
+
+
+def schemes_with(name: str) -> tuple[str, ...] | None:
+    """Schemes that have a key of `[synchronization]`; None for all."""
+    extra: Any = SynchronizationSection.model_fields[name].json_schema_extra or {}
+    schemes: tuple[str, ...] | None = extra.get("schemes")
+    return schemes
+
+
+def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
+    """Faults in keys that only other schemes have."""
+    scheme, usual = synchronization.scheme, SynchronizationSection.usual
+    for name, value in synchronization:
+        if value == usual[name]:
+            continue
+        schemes = schemes_with(name)
+        if schemes is None or scheme in schemes:
+            continue
+        *others, last = schemes
+        names = f"{', '.join(others)} or {last}" if others else last
+        problem = f"is of {names}, and {scheme} has none"
+        remedy = "take it out, or choose such a scheme"
+        yield Fault(f"synchronization.{name}", problem, remedy, involves=(_SCHEME,))
+
+
+def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
+    """Faults in keys of what elastic averaging does not draw workers to."""
+    if synchronization.scheme != "elastic-averaging":
+        return
+    names: tuple[str, ...] = ("neighbors",)
+    other = "neighbors"
+    problem = "workers are drawn to a centre on servers, not to each other"
+    if synchronization.centre == "neighbors":
+        names, other = _OF_SERVERS, "servers"
+        problem = "workers are drawn to their neighbours, and there are no servers"
+    fields = SynchronizationSection.model_fields
+    for name in names:
+        if getattr(synchronization, name) != fields[name].default:
+            remedy = f'take it out, or write centre = "{other}"'
+            centre = ("synchronization.centre",)
+            yield Fault(f"synchronization.{name}", problem, remedy, involves=centre)
+
+
+def fragment_faults(
+    synchronization: SynchronizationSection, model: Model
+) -> Iterator[Fault]:
+    """Faults in how layers are divided into fragments."""
+    if not synchronization.by_layer:
+        return
+    count = sum(layer.parameters > 0 for layer in model.layers)
+    if synchronization.fragments > count:
+        problem = f"{synchronization.fragments} fragments of {count} layers"
+        involved = ("synchronization.by_layer",)
+        yield Fault(
+            "synchronization.fragments", problem, f"at most {count}", involves=involved
+        )
+
+
+def worker_faults(
+    synchronization: SynchronizationSection,
+    cluster: ClusterSection,
+    stage_times: StageTimesSection | None,
+    data: int,
+) -> Iterator[Fault]:
+    """Faults in how workers of a relaxed scheme divide replicas and nodes.
+
+    Args:
+        synchronization: how replicas agree.
+        cluster: the hardware.
+        stage_times: profiled times, if the plan has them.
+        data: replicas [1].
+    """
+    if synchronization.scheme not in RELAXED:
+        return
+    if stage_times:
+        problem = f"{synchronization.scheme} and [stage_times] are not built together"
+        yield Fault(_SCHEME, problem, "write [device_step]", involves=("stage_times",))
+    yield from _key_faults(synchronization, synchronization.workers or data)
+    count = synchronization.workers or data
+    if data % count:
+        problem = f"{count} workers do not divide {data} replicas"
+        remedy = f"a divisor of {data}"
+        yield Fault(_WORKERS, problem, remedy, involves=("parallelism.data",))
+        return
+    if _has_threads(synchronization):
+        yield from _memory_faults(synchronization, cluster, data)
+    devices, per_node = cluster.num_devices // count, cluster.devices_per_node
+    yield from _place_faults(synchronization.scheme, cluster, devices)
+    if devices % per_node and per_node % devices:
+        problem = f"workers of {devices} devices do not fit nodes of {per_node}"
+        remedy = "whole nodes, or whole workers on a node"
+        keys = ("cluster.devices_per_node",)
+        yield Fault(_WORKERS, problem, remedy, involves=keys)
+
+
+def portion_faults(
+    synchronization: SynchronizationSection,
+    cluster: ClusterSection,
+    batch: BatchSection,
+    data: int,
+) -> Iterator[Fault]:
+    """Faults in how a batch is cut into portions, or divided among threads.
+
+    Args:
+        synchronization: how replicas agree.
+        cluster: the hardware.
+        batch: samples of a step.
+        data: replicas [1].
+    """
+    count = synchronization.workers or data
+    if _has_threads(synchronization) and _has_one_memory(
+        cluster, _sharing(synchronization, cluster, count)
+    ):
+        threads = cluster.num_devices * build_cluster(cluster).device.num_units
+        if not threads:
+            problem = f"{cluster.device} has no cores that threads could run on"
+            yield Fault("cluster.device", problem, "name a processor")
+        elif batch.global_ % (threads * batch.micro):
+            problem = (
+                f"{batch.global_} samples do not suit {threads} threads, one a core"
+            )
+            remedy = (
+                f"write a multiple of {threads * batch.micro}, or change cluster.cores"
+            )
+            yield Fault(
+                "batch.global",
+                problem,
+                remedy,
+                involves=("batch.micro", "cluster.cores"),
+            )
+    portions = synchronization.portions
+    if portions is None or data % count:
+        return
+    key = "synchronization.portions"
+    if portions < count:
+        problem = f"{portions} portions leave some of {count} workers without any"
+        yield Fault(key, problem, f"at least {count}", involves=(_WORKERS,))
+    least = batch.micro * (data // count)
+    if batch.global_ % (portions * least):
+        problem = f"{portions} portions of {batch.global_} samples are not whole"
+        remedy = f"each has to be a multiple of {least} samples"
+        yield Fault(key, problem, remedy, involves=("batch.global", "batch.micro"))
+
+
+def _place_faults(
+    scheme: str, cluster: ClusterSection, devices: int
+) -> Iterator[Fault]:
+    """What of a cluster workers cannot have a part of yet.
+
+    Args:
+        scheme: of the plan.
+        cluster: the hardware.
+        devices: of a worker [1].
+    """
+    beyond = f"{scheme} and {{}} are not built together yet"
+    for name, feature in (
+        ("background", "cross traffic"),
+        ("shared_cores", "devices that share cores"),
+    ):
+        if getattr(cluster, name):
+            remedy, keys = "leave it out", (_SCHEME,)
+            yield Fault(
+                f"cluster.{name}", beyond.format(feature), remedy, involves=keys
+            )
+    if devices < cluster.devices_per_node and cluster.node is not None:
+        problem = beyond.format("several workers on the graph of a node")
+        key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
+        yield Fault(key, problem, "leave it out")
+
+
+def _has_threads(synchronization: SynchronizationSection) -> bool:
+    """Whether cores train by themselves, and share their weights."""
+    return synchronization.scheme == "hogwild" or synchronization.threads
+
+
+def _sharing(
+    synchronization: SynchronizationSection, cluster: ClusterSection, workers: int
+) -> int:
+    """Devices whose threads share weights [1]."""
+    is_all = synchronization.scheme == "hogwild"
+    return cluster.num_devices if is_all else cluster.num_devices // workers
+
+
+def _has_one_memory(cluster: ClusterSection, devices: int) -> bool:
+    """Whether some neighbouring devices read and write the same memory."""
+    return devices == 1 or (
+        devices <= cluster.devices_per_node and cluster.fabric in _SOCKETS
+    )
+
+
+def _memory_faults(
+    synchronization: SynchronizationSection, cluster: ClusterSection, replicas: int
+) -> Iterator[Fault]:
+    """Faults where threads would not share their memory.
+
+    Args:
+        synchronization: how replicas agree.
+        cluster: the hardware.
+        replicas: of the plan [1].
+    """
+    threads, per_node = f"{synchronization.scheme}'s threads", cluster.devices_per_node
+    devices = _sharing(synchronization, cluster, synchronization.workers or replicas)
+    if not _has_one_memory(cluster, devices):
+        nodes = devices // per_node
+        what = f"{nodes} nodes" if nodes > 1 else f"{devices} devices"
+        problem = f"{threads} share one memory, and {what} have several"
+        remedy = f"one device, or processors of one node on {' or '.join(_SOCKETS)}"
+        yield Fault(_SCHEME, problem, remedy, involves=("cluster.nodes",))
+    elif replicas < cluster.num_devices:
+        problem = f"{threads} have a whole network each"
+        yield Fault(_SCHEME, problem, "write 1 for every split", involves=_SPLITS)
+
+
+def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator[Fault]:
+    """Faults among the keys of one scheme.
+
+    Args:
+        synchronization: how replicas agree.
+        cluster: the hardware.
+        count: workers [1].
+    """
+    keys = synchronization
+    section = "synchronization"
+    if keys.backups >= count:
+        problem = f"{keys.backups} backups of {count} workers leave none to wait for"
+        involved = (_WORKERS, "parallelism.data")
+        yield Fault(
+            f"{section}.backups", problem, f"at most {count - 1}", involves=involved
+        )
+    if keys.quorum > count:
+        problem = f"{keys.quorum} of {count} workers never come"
+        involved = (_WORKERS, "parallelism.data")
+        yield Fault(f"{section}.quorum", problem, f"at most {count}", involves=involved)
+    period = (f"{section}.period",)
+    for name in ("prefetch", "overlap_steps"):
+        steps, limit = getattr(keys, name), keys.period - (name == "overlap_steps")
+        if steps > limit:
+            problem = f"{steps} steps, but exchanges are every {keys.period}"
+            yield Fault(
+                f"{section}.{name}", problem, f"at most {limit}", involves=period
+            )
+    if keys.prefetch and keys.scheme == "gossip" and keys.exchange == "ad-psgd":
+        problem = "ad-psgd exchanges parameters beside all steps anyway"
+        key, exchange = f"{section}.prefetch", (f"{section}.exchange",)
+        yield Fault(key, problem, "leave it out", involves=exchange)
+    if count % (keys.groups or 1):
+        problem = f"{keys.groups} groups do not divide {count} workers"
+        remedy = f"a divisor of {count}"
+        involved = (_WORKERS, "parallelism.data")
+        yield Fault(f"{section}.groups", problem, remedy, involves=involved)
+    if keys.global_period > 1 and keys.groups is None:
+        problem = "there are no groups to take the means between"
+        remedy = f"write {section}.groups, or a longer period"
+        yield Fault(f"{section}.global_period", problem, remedy, involves=period)
+    if keys.fragments > keys.period:
+        problem = f"{keys.fragments} fragments in {keys.period} steps"
+        yield Fault(
+            f"{section}.fragments", problem, f"at most {keys.period}", involves=period
+        )

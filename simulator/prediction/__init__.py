@@ -1,0 +1,1 @@
+"""Predictions of a plan: step time, memory, intervals, cost and sweeps."""

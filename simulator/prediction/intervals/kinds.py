@@ -1,0 +1,98 @@
+"""Kinds of predictions that err alike, and which kind a plan's is.
+
+Each is as wide as the errors of published rows of its kind, which
+`rehearsal.calibration.scoring.intervals` measures. What is known of the kernels counts
+most: a measured step of one device, or steps of such networks that the profile's
+constants were fitted on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+from rehearsal.models.model import Model
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Count
+
+Kind = Literal[
+    "measured-step",
+    "measured-device",
+    "other-hardware",
+    "early-device",
+    "collective",
+    "collective-nodes",
+    "assumed",
+    "profile",
+]
+
+WORDS: Mapping[Kind, str] = {
+    "measured-step": "steps from the measured step of a device",
+    "measured-device": "steps with measured kernels",
+    "other-hardware": "steps whose kernels or links were not measured",
+    "early-device": "steps on devices of before 2016",
+    "collective": "collectives within a node",
+    "collective-nodes": "collectives over several nodes",
+    "assumed": "steps of workers apart, or on shared links",
+    "profile": "steps with a profile that says its own errors",
+}
+"""What is of a kind, in words."""
+
+_REMOTE = frozenset({"infiniband", "rdma"})
+"""Kinds of links on which libraries take alike beside the data sheet."""
+
+_EARLY = frozenset({"fermi", "kepler", "maxwell"})
+"""Architectures of the years in which libraries learnt to convolve."""
+
+
+def network_of(model: Model) -> str:
+    """Which networks have the same kernels: all transformers, or those of a family."""
+    return model.family if model.attention == "none" else "transformer"
+
+
+def kind_of(
+    plan: Plan,
+    model: Model,
+    cluster: Cluster,
+    profile: Profile,
+    fitted: Mapping[str, frozenset[str]],
+) -> Kind:
+    """Kind of a prediction of one step.
+
+    Args:
+        plan: of everything, where workers are apart.
+        model, cluster, profile: what it was priced with.
+        fitted: names of profiles with constants from steps, by kind of network.
+    """
+    if not is_paced(plan):
+        if cluster.device.architecture in _EARLY:
+            return "early-device"
+        names = fitted.get(network_of(model), frozenset())
+        has_kernels = not names.isdisjoint((profile.name, *profile.bases))
+        if not has_kernels or not _has_links(cluster, profile):
+            return "other-hardware"
+    if plan.is_run or plan.cluster.has_graph:
+        return "assumed"
+    return "measured-step" if is_paced(plan) else "measured-device"
+
+
+def is_paced(plan: Plan) -> bool:
+    """Whether a plan says how long its kernels take."""
+    return plan.device_step is not None or plan.stage_times is not None
+
+
+def collective_kind(num_nodes: Count) -> Kind:
+    """Kind of a collective alone; networks differ more than what joins devices."""
+    return "collective" if num_nodes == 1 else "collective-nodes"
+
+
+def _has_links(cluster: Cluster, profile: Profile) -> bool:
+    """Whether published steps were sent over such links, by what the profile knows."""
+    inside, between = cluster.fabric, cluster.network
+    return (cluster.devices_per_node == 1 or inside.name in profile.links) and (
+        cluster.num_nodes == 1
+        or between.name in profile.links
+        or between.kind in _REMOTE
+    )

@@ -1,0 +1,208 @@
+"""What a layer keeps, and what it takes beside that while its backward runs.
+
+An operator's backward has the gradient of its output, makes that of its input, and, if
+it has weights, a fresh gradient of those beside the sum over micro-batches. A layer
+takes what its largest operator does. Of attention over several devices' tokens, keys
+and values of others come on top, and of experts the rows on both sides of an exchange.
+
+A loss that is not computed in place keeps further copies of the logits in fp32: torch's
+`cross_entropy` has the log-softmax, the gradient of that and the gradient of the logits
+at once; over logits that tensor ranks divide (`loss_parallel`) an exponential besides.
+Megatron-LM's vocabulary-parallel one overwrites a single copy. All have the logits in
+the format of compute too.
+
+Limits: what a layer keeps stays until its backward has ended, copies of logits too.
+The dense gradient of an embedding's table comes when all else is gone, and is not
+counted; nor are forward passes, which need less than the backward of the same layer. Of
+an element-wise operator, one gradient is as large as what it keeps.
+
+Source: the copies, torch 2.13, `torch/distributed/tensor/parallel/loss.py`; those of
+its `cross_entropy` and of Megatron-LM's `cross_entropy.py` from memory.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.functions import Loss
+from rehearsal.models.mixture import ExpertLinear, TokenExchange
+from rehearsal.models.model import Layer
+from rehearsal.models.operators import (
+    Elementwise,
+    Embedding,
+    EmbeddingBag,
+    Linear,
+    Operator,
+    Split,
+)
+from rehearsal.models.work import Share
+from rehearsal.simulator.cost_models.formulas.elementwise import (
+    is_any_above_one,
+    maximum,
+)
+from rehearsal.simulator.lowering.layers.experts import loaded
+from rehearsal.simulator.lowering.layers.saved_activations import (
+    saved_activation_bytes,
+    saved_for_weights,
+)
+from rehearsal.simulator.lowering.stages import local_parameters
+from rehearsal.topologies.units import Bytes, Count
+
+
+class Needs(NamedTuple):
+    """What a layer takes for one micro-batch [B each].
+
+    Fields:
+        saved: from forward to backward.
+        recomputed: more than that while a backward has computed it again.
+        saved_for_weights: from the first part of a backward to the second.
+        gradients: the most that gradients of activations take at once.
+        fresh: the largest gradient of weights before it is added to the sum.
+        both: the most that an operator takes of the two together.
+    """
+
+    saved: Bytes
+    recomputed: Bytes
+    saved_for_weights: Bytes
+    gradients: Bytes
+    fresh: Bytes
+    both: Bytes
+
+
+def layer_needs(  # noqa: PLR0913 - what a plan says of a layer
+    layer: Layer,
+    share: Share,
+    recompute: str,
+    *,
+    loss_copies: Count,
+    method: str,
+    keeps_parts: bool = False,
+) -> Needs:
+    """Memory that a layer takes on one device.
+
+    Args:
+        layer: of the model.
+        share: of the device.
+        recompute: which activations the backward computes again.
+        loss_copies: of the logits in fp32 that the loss has at once [1].
+        method: how attention meets the keys and values of other devices.
+        keeps_parts: whether tensor ranks divide the input that is kept of a block.
+    """
+    given = layer, share, recompute, loss_copies, method, keeps_parts
+    try:
+        return _known_needs(*given)
+    except TypeError:  # arrays, of many plans, have no hash
+        return _new_needs(*given)
+
+
+def _new_needs(  # noqa: PLR0913, PLR0917 - as `layer_needs`
+    layer: Layer,
+    share: Share,
+    recompute: str,
+    loss_copies: Count,
+    method: str,
+    keeps_parts: bool,
+) -> Needs:
+    saved = saved_activation_bytes(layer, share, recompute)
+    if keeps_parts and layer.role == "block" and recompute == "full":
+        saved = saved / share.tensor
+    gradients: Bytes = 0.0
+    fresh: Bytes = 0.0
+    both: Bytes = 0.0
+    for operator, operator_share in loaded(layer, share):
+        passing = _gradients(operator, operator_share, method)
+        weight = _fresh(operator, operator_share)
+        gradients = maximum(gradients, passing)
+        fresh = maximum(fresh, weight)
+        both = maximum(both, passing + weight)
+    loss = _beside_loss(layer, share, loss_copies)
+    return Needs(
+        saved,
+        maximum(saved_activation_bytes(layer, share, "none") - saved, 0.0),
+        saved_for_weights(layer, share),
+        gradients + loss,
+        fresh,
+        both + loss,
+    )
+
+
+_known_needs = lru_cache(maxsize=1024)(_new_needs)
+"""The same for one plan, whose layers come back in the next."""
+
+
+def _gradients(operator: Operator, share: Share, method: str) -> Bytes:
+    """Gradients of an operator's output and input [B]."""
+    if isinstance(operator, Linear):
+        return _of_linear(operator, share)
+    if isinstance(operator, ExpertLinear):
+        return operator.kept_for_weight(share)
+    if isinstance(operator, FlashAttention):
+        return _of_attention(operator, share, method)
+    if isinstance(operator, TokenExchange):
+        return 2.0 * share.experts.load * operator.exchanged_bytes(share)
+    if isinstance(operator, Elementwise) and operator.kind == "loss":
+        return 0.0
+    products = (work for work in operator.forward(share) if work.kind == "matrix")
+    results = (work.rows * work.columns * work.batch for work in products)
+    return operator.saved_bytes(share) + share.element * sum(results)
+
+
+def _of_linear(operator: Linear, share: Share) -> Bytes:
+    """The same for a product; sequence parallelism gathers its input again."""
+    inner = operator.inner / (share.tensor if operator.split is Split.ROW else 1)
+    columns = operator.columns / (share.tensor if operator.split is Split.COLUMN else 1)
+    rows = operator.rows / (share.sequence if operator.split is Split.NONE else 1)
+    elements = rows * (inner + columns)
+    if operator.split is Split.COLUMN and is_any_above_one(share.sequence):
+        gathered = rows * inner * (share.sequence > 1)
+        elements = elements + gathered
+    return share.element * share.samples * elements
+
+
+def _of_attention(operator: FlashAttention, share: Share, method: str) -> Bytes:
+    """Gradients of output, queries, keys and values, and others' keys.
+
+    Around a ring there are the keys and values in use and those that arrive, and as
+    many gradients of them; gathered, those of all devices.
+    """
+    values = operator.value_width or operator.width
+    heads = operator.heads / share.tensor
+    width = 2 * (operator.width + values)
+    local_bytes = share.element * share.samples * heads * operator.tokens * width
+    if not is_any_above_one(share.context):
+        return local_bytes
+    copies = share.context if method == "all-gather" else 2
+    return local_bytes + 2 * copies * operator.key_value_bytes(share)
+
+
+def _fresh(operator: Operator, share: Share) -> Bytes:
+    """Gradient of an operator's weights as it is computed [B]."""
+    if isinstance(operator, Embedding | EmbeddingBag):
+        return 0.0
+    if isinstance(operator, Linear) and operator.is_frozen:
+        return 0.0
+    if isinstance(operator, Linear) and not operator.owns_weight:
+        return share.element * operator.inner * operator.columns / share.tensor
+    return share.element * local_parameters(operator, share.tensor, share.experts.ranks)
+
+
+def _beside_loss(layer: Layer, share: Share, copies: Count) -> Bytes:
+    """Further copies of the logits in fp32, less their gradient in other chunks.
+
+    Args:
+        layer: whose loss reads them.
+        share: of the device.
+        copies: in fp32 at once [1].
+    """
+    last = layer.operators[-1]
+    if not isinstance(last, Elementwise) or not isinstance(last.function, Loss):
+        return 0.0
+    products = (op for op in reversed(layer.operators) if isinstance(op, Linear))
+    linear = next(products, None)
+    if linear is None:  # images, as of U-Net, which have no logits of words
+        return 0.0
+    logits = share.samples * linear.rows * linear.columns / share.tensor
+    absent = 1 - 1 / last.function.chunks
+    return (4.0 * (copies - 1) - share.element * absent) * logits

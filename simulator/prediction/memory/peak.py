@@ -1,0 +1,291 @@
+"""What has to fit: the parts of a device's memory at its fullest moment, and when.
+
+Weights, gradients and optimizer state are there all the time; the rest is followed
+along each rank's schedule (`rehearsal.simulator.prediction.memory.walk`).
+
+`Memory.total` is what has to fit: all tensors, what the allocator holds between them,
+and the context with its libraries. `allocated` and `reserved` are what torch reports.
+
+Limits: what the allocator holds beside tensors is a share of them, the same for all
+plans of a platform.
+
+Source: Rajbhandari et al., arXiv:1910.02054, section 3 (states); Korthikanti et al.,
+arXiv:2205.05198, section 4 (activations).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, fields, replace
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from rehearsal.models.model import Layer
+from rehearsal.models.operators import Convolution
+from rehearsal.models.work import Share, Work
+from rehearsal.simulator.cost_models.convolutions.choice import workspace
+from rehearsal.simulator.cost_models.convolutions.rates import Rates
+from rehearsal.simulator.lowering.layers.shares import layer_share
+from rehearsal.simulator.lowering.replicas.scheme import (
+    Scheme,
+    held_states,
+    scheme_of,
+)
+from rehearsal.simulator.lowering.replicas.states import (
+    States,
+    frozen_bytes,
+    held_by_zero,
+    step_bytes,
+)
+from rehearsal.simulator.lowering.replicas.tables import table_states
+from rehearsal.simulator.lowering.stage_work import (
+    LoweredStage,
+    make_share,
+    stages_of,
+)
+from rehearsal.simulator.planning.layer_settings import layer_settings
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.parts import Memory, Peak
+from rehearsal.simulator.prediction.memory.step_copies import (
+    copied_places,
+    updated_at_once,
+)
+from rehearsal.simulator.prediction.memory.stretches import Stretches
+from rehearsal.simulator.prediction.memory.walk import Moment
+from rehearsal.simulator.prediction.step.job import ScheduledPlan, in_order
+from rehearsal.simulator.prediction.step.steady import short_steps
+from rehearsal.simulator.primitives.schedules.actions import Kind, Schedule
+from rehearsal.topologies.units import Bytes, Count, Ratio
+
+__all__ = ["Memory", "Peak", "least", "memory", "peak", "step_peak"]
+
+_WORDS: Mapping[Kind, str] = {
+    "F": "forward",
+    "B": "backward",
+    "I": "backward for inputs",
+    "W": "backward for weights",
+}
+
+
+def memory(job: ScheduledPlan) -> tuple[Memory, int]:
+    """Parts on the fullest device, and its pipeline rank."""
+    fullest = peak(job)
+    return fullest.parts, fullest.rank
+
+
+def peak(job: ScheduledPlan, limit: Bytes = inf) -> Peak:
+    """Parts on the fullest device, its pipeline rank, and the moment.
+
+    Links say nothing of it: a plan with others has what it had before.
+
+    Args:
+        job: as far as its stages and their order.
+        limit: one device that needs more than this is answer enough [B].
+    """
+    profile = job.pricer.profile
+    algorithms = job.pricer.achieved.convolution_rates, profile.convolutions
+    constants = job.profile.allocator_share, job.profile.device_overhead
+    arranged = _with_rows(job, job.rows)
+    return _peak(_Passes(job.stages, job.rows, algorithms, constants, limit, arranged))
+
+
+def step_peak(base: ScheduledPlan, limit: Bytes = inf) -> Peak:
+    """The same for a plan in no order yet.
+
+    If a round of micro-batches more changes nothing, no further one does; and if few
+    need more than the limit, so do all.
+    """
+    base = _with_rows(base, ())
+    for less, one_more, _ in short_steps(base):
+        few = peak(less, limit)
+        if few.parts.total > limit or few == peak(one_more, limit):
+            return few
+        break
+    return peak(in_order(base), limit)
+
+
+def _with_rows(job: ScheduledPlan, rows: Schedule) -> ScheduledPlan:
+    """A plan in some order, without the ops and prices that a job has besides."""
+    names = (each.name for each in fields(ScheduledPlan) if each.name != "rows")
+    return ScheduledPlan(**{name: getattr(job, name) for name in names}, rows=rows)
+
+
+@dataclass(frozen=True, slots=True)
+class _Passes:
+    """All that the memory of a plan depends on.
+
+    Fields:
+        stages: by identity, so that they stand for all that their plan says of work.
+        rows: of the schedule.
+        algorithms: what convolutions are chosen by.
+        constants: of the profile.
+        limit: that is answer enough [B].
+        job: with all this.
+    """
+
+    stages: tuple[LoweredStage, ...]
+    rows: Schedule
+    algorithms: tuple[Rates, tuple[str, ...]]
+    constants: tuple[Ratio, Bytes]
+    limit: Bytes
+    job: ScheduledPlan = field(compare=False)
+
+
+@lru_cache(maxsize=64)
+def _peak(passes: _Passes) -> Peak:
+    job, limit = passes.job, passes.limit
+    layers = _layers(replace(passes, rows=(), limit=inf))
+    most: Peak | None = None
+    for rank in range(len(job.rows)):
+        rank_peak = _rank_peak(job, rank, layers)
+        if most is None or rank_peak.parts.total > most.parts.total:
+            most = rank_peak
+        if most.parts.total > limit:
+            break
+    assert most
+    return most
+
+
+class _Layers(NamedTuple):
+    """What ranks and their layers need, whatever the order of passes.
+
+    Fields:
+        stretches: that passes are made of.
+        held: by each rank.
+    """
+
+    stretches: Stretches
+    held: tuple[_Held, ...]
+
+
+@lru_cache(maxsize=64)
+def _layers(passes: _Passes) -> _Layers:
+    job = passes.job
+    scheme = scheme_of(job.plan)
+    ranks = range(job.plan.parallelism.pipeline)
+    return _Layers(
+        Stretches.of(job.plan, scheme, job.stages, _workspaces(job)),
+        tuple(_held_by(job, scheme, rank) for rank in ranks),
+    )
+
+
+def least(job: ScheduledPlan) -> Bytes:
+    """Memory that the fullest device needs in any order of its passes [B].
+
+    That is states, context and libraries.
+    """
+    scheme = scheme_of(job.plan)
+    held_by_rank = (
+        stages_of(job.stages, rank) for rank in range(job.plan.parallelism.pipeline)
+    )
+    states = (sum(_states(job.plan, scheme, held)) for held in held_by_rank)
+    return max(states) * (1 + job.profile.allocator_share) + job.profile.device_overhead
+
+
+class _Held(NamedTuple):
+    """What a rank has whatever the order of its passes.
+
+    Fields:
+        stages: of the rank.
+        states: of their parameters [B].
+        updated: parameters that it updates at once [1].
+        step: what only their update needs [B].
+    """
+
+    stages: tuple[LoweredStage, ...]
+    states: States
+    updated: Count
+    step: Bytes
+
+
+def _held_by(job: ScheduledPlan, scheme: Scheme, rank: int) -> _Held:
+    """What a rank of the pipeline holds."""
+    mine = stages_of(job.stages, rank)
+    held = scheme.updated_parameters(held_by_zero(mine))
+    updated = updated_at_once(job.plan, held)
+    states = _states(job.plan, scheme, mine)
+    return _Held(mine, states, updated, step_bytes(job.plan) * updated)
+
+
+def _states(plan: Plan, scheme: Scheme, stages: tuple[LoweredStage, ...]) -> States:
+    """States of what a device sums and updates, of frozen weights and of tables."""
+    weights, gradients, optimizer = held_states(scheme, held_by_zero(stages))
+    tables = table_states(plan, [low.stage for low in stages])
+    return States(
+        weights + frozen_bytes(plan, stages) + tables.weights,
+        gradients + tables.gradients,
+        optimizer + tables.optimizer,
+    )
+
+
+def _rank_peak(job: ScheduledPlan, rank: int, layers: _Layers) -> Peak:
+    plan = job.plan
+    mine, states, updated, updating = layers.held[rank]
+    moment = layers.stretches.fullest(mine, job.rows[rank])
+    step = Moment(working=updating)
+    places = 0.0
+    if plan.training.gradient_copies:
+        places = moment.total + copied_places(plan, mine, updated)
+    if step.total > moment.total:
+        moment = step
+    allocated = sum(states) + moment.total
+    parts = Memory(
+        weights=states.weights,
+        gradients=states.gradients,
+        optimizer=states.optimizer,
+        activations=moment.activations,
+        working=moment.working,
+        workspace=moment.workspace,
+        buffers=moment.buffers,
+        allocator=job.profile.allocator_share * allocated
+        + max(places - moment.total, 0.0),
+        overhead=job.profile.device_overhead,
+        updating=step.working,
+    )
+    return Peak(parts, rank, _in_words(moment))
+
+
+def _workspaces(job: ScheduledPlan) -> dict[tuple[Layer, Kind], Bytes]:
+    """Largest workspace of each layer's convolutions, by kind of pass."""
+    usual, mesh = make_share(job.plan), job.plan.parallelism
+    workspaces: dict[tuple[Layer, Kind], Bytes] = {}
+    for layer in {layer for low in job.stages for layer in low.stage.layers}:
+        recompute = layer_settings(mesh, layer).recompute
+        is_again = layer.role == "block" and recompute == "full"
+        for direction, work in _convolutions(layer, layer_share(mesh, layer, usual)):
+            rates = job.pricer.achieved.convolution_rates
+            size = workspace(work, rates, job.pricer.profile.convolutions)
+            for kind in _passes(direction, is_repeated=is_again):
+                workspaces[layer, kind] = max(workspaces.get((layer, kind), 0.0), size)
+    return workspaces
+
+
+def _convolutions(layer: Layer, share: Share) -> Iterator[tuple[Kind, Work]]:
+    """Convolutions of a layer: of outputs F, of gradients I and W."""
+    for operator in layer.operators:
+        if not isinstance(operator, Convolution):
+            continue
+        works: dict[Kind, tuple[Work, ...]] = {
+            "F": operator.forward(share),
+            "I": operator.backward_input(share),
+            "W": operator.backward_weight(share),
+        }
+        for kind, kernels in works.items():
+            yield from ((kind, work) for work in kernels)
+
+
+def _passes(direction: Kind, *, is_repeated: bool) -> tuple[Kind, ...]:
+    """Passes in which outputs, or a gradient, are computed."""
+    if direction == "F":
+        return ("F", "B", "I") if is_repeated else ("F",)
+    return ("B", "I") if direction == "I" else ("B", "W")
+
+
+def _in_words(moment: Moment) -> str:
+    """Description of a moment."""
+    if moment.action is None:
+        return "step of the optimizer"
+    stage, kind, microbatch = moment.action
+    place = f"{_WORDS[kind]} of stage {stage}, micro-batch {microbatch}"
+    return f"{place}, at {moment.layer}" if moment.layer else place

@@ -1,0 +1,134 @@
+"""What a step puts on the links of its network, and how exactly that is known.
+
+Loaded only for results on a graph; all of this is NumPy.
+
+Limits: bytes are those of the step itself, without what others send over the links.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
+from rehearsal.simulator.engines.network import Router, Traffic
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+
+class BusyLink(NamedTuple):
+    """A link and what the step does to it.
+
+    Fields:
+        name: its ends.
+        bytes: that it carries in the step [B].
+        utilization: bytes ÷ (bandwidth · step time) [1].
+    """
+
+    name: str
+    bytes: Bytes
+    utilization: Ratio
+
+
+def link_bytes(result: Prediction) -> Floats:
+    """Bytes that a step puts on every link, in the order of the router."""
+    carried: Floats = result.known_from.total(_carried)[""]
+    return carried
+
+
+def _carried(job: Job, _: Timeline) -> dict[str, Floats]:
+    """Bytes that a job puts on every link, as a sum of one name."""
+    assert job.routed is not None, "only results on a graph have a network"
+    total = np.zeros(len(job.routed.builder.router.bandwidth))
+    for op in job.workload.ops:
+        if op.body in job.routed.traffic:
+            total += job.routed.traffic[op.body].bytes_on_links()
+    return {"": total}
+
+
+def utilization(result: Prediction) -> Floats:
+    """Bytes ÷ (bandwidth · step time) of every link [1]."""
+    bandwidth = routed_workload(result).builder.router.bandwidth
+    return link_bytes(result) / (bandwidth * result.step_time_s)
+
+
+def busiest(result: Prediction, count: int) -> list[BusyLink]:
+    """Links that are used most, first the busiest."""
+    router = routed_workload(result).builder.router
+    return busiest_of(router, link_bytes(result), result.step_time_s, count)
+
+
+def busiest_of(
+    router: Router, carried: Floats, time: Seconds, count: int
+) -> list[BusyLink]:
+    """Links that are used most, first the busiest.
+
+    Args:
+        router: of the network.
+        carried: bytes on every link [B].
+        time: in which they cross it [s].
+        count: of links, at most [1].
+    """
+    used = carried / (router.bandwidth * (time or np.inf))
+    order = np.argsort(-used, kind="stable")[:count]
+    return [
+        BusyLink(router.link_name(int(link)), float(carried[link]), float(used[link]))
+        for link in order
+        if used[link] > 0
+    ]
+
+
+def to_json(result: Prediction) -> dict[str, Any]:
+    """Plain data, every number in SI base units."""
+    builder = routed_workload(result).builder
+    return network_json(builder, approximate_of(builder), busiest(result, 8))
+
+
+def network_json(
+    builder: TrafficBuilder, approximate: list[str], links: Iterable[BusyLink]
+) -> dict[str, Any]:
+    """Plain data on a network and what it carried.
+
+    Args:
+        builder: that carried it.
+        approximate: what is not exact, and why.
+        links: first the busiest.
+    """
+    return {
+        "ring_orders": [list(order.hosts) for order in builder.rings.orders.values()],
+        "busiest_links": [link._asdict() for link in links],
+        "approximate": approximate,
+    }
+
+
+def approximate_of(builder: TrafficBuilder) -> list[str]:
+    """Collectives of a step that are not exact, with the reason."""
+    return [
+        approximation(f"{kind.described} by {kind.algorithm}", traffic)
+        for kind, traffic in builder.chosen.items()
+        if not traffic.is_exact
+    ]
+
+
+def approximation(collective: str, traffic: Traffic) -> str:
+    """Method by which a collective that is not exact was timed.
+
+    Args:
+        collective: in words, such as `all-reduce of 1 GB over 512 ranks by tree`.
+        traffic: of it, timed round by round.
+    """
+    number = traffic.rounds.num_messages
+    return f"{collective}: {number} messages, so every round waits for all of the last"
+
+
+def routed_workload(result: Prediction) -> RoutedWorkload:
+    """Routed messages of a result on a graph."""
+    routed = result.routed
+    assert routed is not None, "only results on a graph have a network"
+    return routed

@@ -1,0 +1,187 @@
+"""The prediction of one synchronous training step."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict, replace
+from functools import cache
+
+from rehearsal.simulator.engines.graph import raise_deadlock
+from rehearsal.simulator.engines.longest_path import longest_path
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.memory.peak import peak, step_peak
+from rehearsal.simulator.prediction.results.long_step import Ran, Rounds, long_step
+from rehearsal.simulator.prediction.results.metrics import (
+    Breakdown,
+    LedgerRow,
+    breakdowns,
+    calls_of,
+    ledger_rows,
+)
+from rehearsal.simulator.prediction.results.prediction import (
+    Engine,
+    Prediction,
+)
+from rehearsal.simulator.prediction.results.reading import reading_wait, with_reading
+from rehearsal.simulator.prediction.results.timeline import Timeline, timeline
+from rehearsal.simulator.prediction.results.unread import Unread
+from rehearsal.simulator.prediction.results.utilization import (
+    hardware_flop_utilization,
+    model_flop_utilization,
+)
+from rehearsal.simulator.prediction.step.job import (
+    Job,
+    in_order,
+    job_graph,
+    priced,
+    staged,
+)
+from rehearsal.simulator.prediction.step.steady import Run, few_rounds
+from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.simulator.version import VERSION
+from rehearsal.topologies.profile import Profile
+
+
+def predict_step(  # noqa: PLR0913 - a plan and five options
+    plan: Plan,
+    *,
+    engine: Engine,
+    seed: int,
+    is_folded: bool = True,
+    is_expanded: bool = False,
+    profile: Profile | None = None,
+) -> Prediction:
+    """Predict one step of a plan whose micro-batch size is set; see `simulate`."""
+    stages = staged(plan, profile)
+    steady = None
+    # The longest path on a graph says which links are overbooked, and needs all spans.
+    needs_all = plan.cluster.has_graph and (is_expanded or engine == "analytical")
+    if is_folded and not needs_all:
+        steady = few_rounds(stages, lambda job: _run(job, engine), seed=seed)
+    if steady is not None:
+        long, rounds = long_step(stages, steady, lambda job: run(job, engine), seed)
+        return _result(long, rounds, engine, seed)
+    job = priced(in_order(stages), is_folded=is_folded, seed=seed)
+    return simulate_job(job, engine, seed, is_expanded=is_expanded)
+
+
+def simulate_job(
+    job: Job, engine: Engine, seed: int, *, is_expanded: bool = False
+) -> Prediction:
+    """Prediction of one step of a job; for the other arguments see `simulate`."""
+    step = (job, run(job, engine, is_expanded=is_expanded))
+    return _result(step, Rounds(step, step, 0), engine, seed)
+
+
+def _result(step: Ran, rounds: Rounds, engine: Engine, seed: int) -> Prediction:
+    """Prediction of a step, which is looked at no closer than its rounds.
+
+    Its time is known; the rest is worked out when somebody reads it.
+    """
+    job, spans = step
+    plan = job.plan
+    wait = reading_wait(plan, spans.step_time)
+    step_time = spans.step_time + wait
+    samples = plan.batch.global_
+    fullest = cache(lambda: step_peak(job) if rounds.rest else peak(job))
+    parts = cache(lambda: with_reading(_breakdown(rounds), wait))
+    interval = cache(lambda: step_interval(plan, job, parts))
+    known = {
+        "engine": engine,
+        "step_time_s": step_time,
+        "samples_per_s": samples / step_time,
+        "tokens_per_s": samples * job.model.tokens_per_sample / step_time,
+        "world_size": plan.world_size,
+        "job": job,
+        "timeline": spans,
+        "rounds": rounds,
+        "run": None,
+    }
+    made = cache(lambda: provenance(plan, job, seed))
+    if plan.has_files:
+        made()  # what they contain is part of it
+    return _LazyPrediction.made(
+        known,
+        {
+            "status": lambda result: (
+                "completed"
+                if result.memory.total <= job.cluster.device.memory
+                else "out_of_memory"
+            ),
+            "mfu": lambda _: model_flop_utilization(job, step_time),
+            "hfu": lambda _: hardware_flop_utilization(job, step_time),
+            "memory": lambda _: fullest().parts,
+            "memory_peak_bytes": lambda result: result.memory.total,
+            "memory_rank": lambda _: fullest().rank,
+            "memory_when": lambda _: fullest().when,
+            "breakdown": lambda _: parts(),
+            "ledger": lambda _: _ledger(rounds, plan.parallelism.degrees),
+            "provenance": lambda _: made(),
+            "interval_s": lambda _: interval().around(step_time),
+            "interval_kind": lambda _: interval().kind,
+            "is_interval_measured": lambda _: interval().is_measured,
+        },
+    )
+
+
+class _LazyPrediction(Unread, Prediction):
+    """A prediction whose fields are computed on first access."""
+
+    __slots__ = ("_unread",)
+
+
+def _breakdown(rounds: Rounds) -> Breakdown:
+    """Parts of a step: those of a short one, and of each further round."""
+    _, spans = rounds.one_more
+    parts, *others = breakdowns(spans, rounds.windows)
+    if not others:
+        return parts
+    further = asdict(others[0])
+    return Breakdown(
+        **{
+            name: part + (rounds.rest - 1) * further[name]
+            for name, part in asdict(parts).items()
+        }
+    )
+
+
+def _ledger(rounds: Rounds, degrees: Degrees) -> tuple[LedgerRow, ...]:
+    """Messages of a step, by pattern and axis."""
+    return ledger_rows(rounds.total(lambda job, _: calls_of(job.workload, degrees)))
+
+
+def run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
+    """Spans of a job under an engine; see `simulate`."""
+    return timeline(job, _run(job, engine, is_expanded=is_expanded).times)
+
+
+def _run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Run:
+    graph = job_graph(job)
+    if engine == "analytical":
+        times = longest_path(graph)
+    elif job.routed:
+        # Before messages share a network, it is sure that the step can end.
+        times = longest_path(replace(graph, pace=None))
+    else:
+        from rehearsal.simulator.engines.event import simulate_events  # noqa: PLC0415 - one of two
+
+        times = simulate_events(graph)
+    if min(times.end) < 0:
+        raise_deadlock(job.workload, times.end)
+    if engine == "event" and job.routed:
+        from rehearsal.simulator.prediction.contention import simulate_contended  # noqa: PLC0415 - NumPy
+
+        times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
+    return Run(job, graph, times)
+
+
+def provenance(plan: Plan, job: Job, seed: int) -> dict[str, str | int]:
+    """Versions, profile and seed with which the same prediction can be made again."""
+    return {
+        "rehearsal": VERSION,
+        "python": sys.version.split()[0],
+        "plan_sha256": plan.content_hash,
+        "profile": job.profile.name,
+        "seed": seed,
+    }

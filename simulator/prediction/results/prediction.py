@@ -1,0 +1,215 @@
+"""The data that every engine predicts, and its JSON."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any, Literal, get_args
+
+from typing_extensions import override
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.intervals.kinds import Kind
+from rehearsal.simulator.prediction.memory.fit import Fit, fit, peak_interval
+from rehearsal.simulator.prediction.memory.peak import Memory
+from rehearsal.simulator.prediction.results.long_step import Rounds
+from rehearsal.simulator.prediction.results.messages import Messages, rounds_messages
+from rehearsal.simulator.prediction.results.metrics import Breakdown, LedgerRow
+from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.step.job import Job
+from rehearsal.simulator.version import SCHEMA_VERSION
+from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.units import (
+    Bytes,
+    FlopPerSecond,
+    PerSecond,
+    Ratio,
+    Seconds,
+    format_quantity,
+)
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
+    from rehearsal.simulator.prediction.budget.cost import RunCost
+    from rehearsal.simulator.prediction.runs.record import RunRecord
+    from rehearsal.topologies.graphs.arrays import Floats
+
+Status = Literal["completed", "out_of_memory", "deadlock"]
+Engine = Literal["analytical", "event"]
+ENGINES: tuple[Engine, ...] = get_args(Engine)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Prediction:
+    """A prediction of one training step.
+
+    Fields:
+        status: `out_of_memory` when more is predicted than the devices have; the time
+            is then what it would be if it fitted. `fits` says how sure that is.
+        engine: which engine predicted.
+        step_time_s: time of one optimizer step [s].
+        samples_per_s, tokens_per_s: throughput of the whole job.
+        mfu: model FLOP/s over peak; its convention is `job.model.attention` [1].
+        hfu: the same with the FLOP that recomputation repeats [1].
+        world_size: devices [1].
+        memory_peak_bytes: on the fullest device, with context and libraries [B].
+        memory: its parts.
+        memory_rank: pipeline rank of the fullest device.
+        memory_when: the moment at which it is fullest.
+        breakdown: parts of the step, which add up to it.
+        ledger: what is sent, by pattern and axis.
+        interval_s: where the measured time would lie in nine of ten cases [s].
+        interval_kind: whose errors that rests on; see `prediction/intervals/kinds.py`.
+        is_interval_measured: whether such plans are among them.
+        provenance: versions, seed, profile and plan hash.
+        job: the priced workload behind it.
+        timeline: its spans.
+        rounds: that say all about a long step; None if it was run whole.
+        run: of workers that do not wait for each other, if there are any; `job`,
+            `ledger` and `timeline` are then of one worker's own step.
+    """
+
+    status: Status
+    engine: Engine
+    step_time_s: Seconds
+    samples_per_s: PerSecond
+    tokens_per_s: PerSecond
+    mfu: Ratio
+    hfu: Ratio
+    world_size: int
+    memory_peak_bytes: Bytes
+    memory: Memory
+    memory_rank: int
+    memory_when: str
+    breakdown: Breakdown
+    ledger: tuple[LedgerRow, ...]
+    interval_s: tuple[Seconds, Seconds]
+    interval_kind: Kind = "assumed"
+    is_interval_measured: bool
+    provenance: dict[str, str | int]
+    job: Job
+    timeline: Timeline
+    rounds: Rounds | None = None
+    run: RunRecord | None = None
+
+    @property
+    def plan(self) -> Plan:
+        """Plan of everything, whose parts `job` may be."""
+        return self.job.plan if self.run is None else self.run.plan
+
+    @property
+    def cluster(self) -> Cluster:
+        """Hardware of everything."""
+        return self.job.cluster if self.run is None else self.run.cluster
+
+    @property
+    def fits(self) -> Fit:
+        """Whether the fullest device has enough memory, or is close to it."""
+        return fit(self.memory, self.job.cluster.device.memory)
+
+    @property
+    def cost(self) -> RunCost | None:
+        """Days, money and energy of the whole run; None if the plan has no `[run]`.
+
+        Raises:
+            Infeasible: failures come faster than checkpoints.
+        """
+        if self.plan.run is None:
+            return None
+        from rehearsal.simulator.prediction.budget.cost import run_cost  # noqa: PLC0415 - only with a run
+
+        return run_cost(self.plan, self.step_time_s)
+
+    @property
+    def device_flop_per_s(self) -> FlopPerSecond:
+        """Model FLOP/s of a device, as Megatron-LM and torchtitan print it."""
+        return self.mfu * self.job.cluster.device.peak[self.plan.training.precision]
+
+    @property
+    def link_bytes(self) -> Floats | None:
+        """Bytes that the step puts on every link of its graph; None without one [B]."""
+        if self.routed is None:
+            return None
+        from rehearsal.simulator.prediction.results.links import link_bytes  # noqa: PLC0415 - NumPy
+
+        return link_bytes(self)
+
+    @property
+    def known_from(self) -> Rounds:
+        """Short steps that say all about this one, or the step itself."""
+        step = (self.job, self.timeline)
+        return self.rounds or Rounds(step, step, 0)
+
+    @property
+    def routed(self) -> RoutedWorkload | None:
+        """Some rounds of messages on the links of a graph; None without one."""
+        return self.known_from.one_more[0].routed
+
+    @property
+    def messages(self) -> tuple[list[Messages], Seconds]:
+        """Messages of the step by kind, and what kernels lose beside them [s]."""
+        return rounds_messages(self.known_from)
+
+    def to_json(self) -> dict[str, Any]:
+        """Plain data, every number in SI base units."""
+        network = {}
+        messages, slowed = self.messages
+        if self.routed is not None:
+            from rehearsal.simulator.prediction.results.links import to_json  # noqa: PLC0415 - NumPy
+
+            network = {"network": to_json(self)}
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "status": self.status,
+            "fits": self.fits,
+            "engine": self.engine,
+            "step_time_s": self.step_time_s,
+            "samples_per_s": self.samples_per_s,
+            "tokens_per_s": self.tokens_per_s,
+            "mfu": self.mfu,
+            "hfu": self.hfu,
+            "world_size": self.world_size,
+            "memory_peak_bytes": self.memory_peak_bytes,
+            "memory_interval_bytes": list(peak_interval(self.memory)),
+            "memory_allocated_bytes": self.memory.allocated,
+            "memory_reserved_bytes": self.memory.reserved,
+            "memory_states_bytes": self.memory.states,
+            "memory": self.memory.parts(),
+            "memory_rank": self.memory_rank,
+            "memory_when": self.memory_when,
+            **self._remedy(),
+            "breakdown": asdict(self.breakdown),
+            "ledger": [asdict(row) for row in self.ledger],
+            "staleness": self._staleness(),
+            "interval_s": list(self.interval_s),
+            "interval_basis": "measured" if self.is_interval_measured else "assumed",
+            "interval_kind": self.interval_kind,
+            "messages": [row.to_json() for row in messages],
+            "kernels_slowed_s": slowed,
+            **network,
+            **({"run": self.run.to_json()} if self.run else {}),
+            **({"cost": cost.to_json()} if (cost := self.cost) else {}),
+            "provenance": self.provenance,
+        }
+
+    def _staleness(self) -> dict[str, float]:
+        """Updates that gradients come late; none where all replicas agree."""
+        if self.run is None:
+            return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
+        return self.run.all_staleness._asdict()
+
+    def _remedy(self) -> dict[str, Any]:
+        """The nearest change that would fit, where the plan does not."""
+        if self.status != "out_of_memory":
+            return {}
+        from rehearsal.simulator.prediction.memory.remedy import remedy  # noqa: PLC0415 - only where it is asked
+
+        nearest = remedy(self.job.plan)
+        if nearest is None:
+            return {"remedy": None}
+        return {"remedy": {"change": nearest[0], "memory_peak_bytes": nearest[1]}}
+
+    @override
+    def __repr__(self) -> str:
+        """One line; the spans behind it are too many to print."""
+        time = format_quantity(self.step_time_s, "s")
+        return f"<Result {self.status}: {time} a step, engine {self.engine}>"

@@ -1,0 +1,165 @@
+"""Workers' own steps: ordinary predictions of a smaller plan.
+
+On a graph of links a worker of several nodes has hosts of its own there, and workers
+whose hosts have unlike links between them need unlike times.
+
+Limits: a worker's own messages have these links for themselves, whatever other workers
+send over them meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.planning.workers import Workers
+from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.results.of_step import predict_step, simulate_job
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.runs.step_times import own_time
+from rehearsal.simulator.prediction.step.job import plan_profile, prepare
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Ratio
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.engines.mapping.routing import Place
+
+EVEN = {"cluster.stragglers": None, "cluster.jitter": None, "cluster.pauses": None}
+_INSIDE_WORKERS = {"algorithm", "overlap", "bucket"}
+_OF_ADAPTERS = frozenset({"link", "adapters_per_node", "bandwidth", "latency"})
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class OwnStep:
+    """What a worker does in a step.
+
+    Fields:
+        plan: of the worker alone.
+        place: of its devices on the network of all; None for a network of its own.
+    """
+
+    plan: Plan
+    place: Place | None = None
+
+
+class Predictor(NamedTuple):
+    """Options with which a worker's step is predicted; see `simulate`.
+
+    `predict_run` handles a worker that is itself a group of Hogwild threads.
+    """
+
+    engine: Engine
+    seed: int
+    profile: Profile | None
+    predict_run: Callable[..., Prediction]
+
+    def __call__(self, own: OwnStep) -> Prediction:
+        """Prediction of a worker's step."""
+        engine, seed, profile, predict_run = self
+        plan = with_micro_batches(own.plan)
+        if own.place is None:
+            predict = predict_run if plan.is_run else predict_step
+            return predict(plan, engine=engine, seed=seed, profile=profile)
+        job = prepare(plan, profile=profile, seed=seed, place=own.place)
+        return simulate_job(job, engine, seed)
+
+
+def common_steps(plan: Plan) -> list[OwnStep]:
+    """Step of every node where all nodes take part in each."""
+    return [OwnStep(plan.replace(EVEN))] * plan.cluster.nodes
+
+
+def separate_steps(
+    plan: Plan,
+    workers: Workers,
+    how: Predictor,
+    *,
+    has_optimizer: bool,
+) -> list[OwnStep]:
+    """Step of every worker of a relaxed scheme; those that are alike share one.
+
+    Args:
+        plan: of all.
+        workers: how they lie on the nodes.
+        how: steps are predicted.
+        has_optimizer: whether a worker steps by the plan's optimizer; else it only adds
+            its gradients to its parameters.
+    """
+    alone = worker_plan(plan.replace(EVEN), workers, has_optimizer=has_optimizer)
+    network = plan.cluster.network
+    if workers.nodes == 1 or network is None or network.topology == "switch":
+        return [OwnStep(alone)] * workers.count
+    from rehearsal.simulator.prediction.runs.worker_places import placed_steps  # noqa: PLC0415 - NumPy
+
+    cluster = plan.build_cluster()
+    profile = how.profile or plan_profile(plan, cluster)
+    return placed_steps(plan, alone, cluster, profile, how.seed)
+
+
+def slowdowns(
+    cluster: ClusterSection, own: OwnStep, step: Prediction, predict: Predictor
+) -> tuple[Ratio, ...]:
+    """Times of nodes for a step, messages apart, over those that are like most [1].
+
+    Args:
+        cluster: of all nodes.
+        own: step of a worker.
+        step: its prediction.
+        predict: what predicts steps.
+    """
+    found = [1.0] * cluster.nodes
+    free = list(range(cluster.nodes))  # the last of them stand for a share
+    for each in cluster.stragglers:
+        nodes = each.nodes or free[-max(round((each.share or 0) * cluster.nodes), 1) :]
+        free = [node for node in free if node not in nodes]
+        ratio = each.slowdown
+        if each.device is not None:
+            other = predict(
+                replace(own, plan=own.plan.replace({"cluster.device": each.device}))
+            )
+            ratio *= own_time(other) / own_time(step)
+        for node in nodes:
+            found[node] = ratio
+    return tuple(found)
+
+
+def worker_plan(plan: Plan, workers: Workers, *, has_optimizer: bool) -> Plan:
+    """Plan of one worker's own step.
+
+    Args:
+        plan: of all.
+        workers: how they lie on the nodes.
+        has_optimizer: whether a worker steps by the plan's optimizer; else it only adds
+            its gradients to its parameters.
+    """
+    count, keys = workers.count, plan.synchronization
+    changes: dict[str, Any] = {
+        "title": None,
+        "cluster.nodes": workers.nodes,
+        "cluster.devices_per_node": plan.cluster.devices_per_node // workers.per_node,
+        "parallelism.data": None,
+        "batch.global": plan.batch.global_ // (keys.portions or count),
+        "synchronization": keys.model_dump(include=_INSIDE_WORKERS, exclude_unset=True),
+        "expect": None,
+    }
+    if plan.cluster.read_rate is not None:
+        changes["cluster.read_rate"] = plan.cluster.read_rate / workers.per_node
+    if keys.scheme == "hogwild":
+        changes |= {"cluster.devices_per_node": 1, "cluster.cores": 1}
+    if keys.threads:
+        changes["synchronization"] = {"scheme": "hogwild"}
+    network = plan.cluster.network
+    if workers.nodes == 1:
+        changes["cluster.network"] = None  # a graph of all nodes is none of one
+    elif network and network.topology != "switch":
+        changes["synchronization"] |= {"algorithm": keys.algorithm}
+        changes |= {
+            f"cluster.network.{name}": None
+            for name in network.model_fields_set - _OF_ADAPTERS
+        }
+    if not has_optimizer:
+        changes["training.optimizer"] = "sgd"
+    return plan.replace(changes)

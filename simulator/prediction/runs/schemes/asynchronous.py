@@ -1,0 +1,60 @@
+"""Asynchronous parameter servers: nobody waits for another worker.
+
+    worker:  every n_fetch steps: pull parameters; blocks
+             compute; every n_push steps: push the sum of its updates; blocks
+    servers: add each push on arrival; under n-softsync, p / n of them at once
+
+One push and one pull a step is asynchronous SGD; with longer periods it is Downpour
+SGD, whose workers move by their own gradients in between.
+
+Source: Dean et al., Large scale distributed deep networks, 2012, section 4.1; Zhang et
+al., arXiv:1511.05950, section 2 (n-softsync).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from math import lcm
+from typing import ClassVar
+
+from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.servers import Servers
+from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.topologies.units import Bytes
+
+
+class Asynchronous:
+    """Workers that pull, compute and push, each in its own time; see `Scheme`."""
+
+    has_optimizer: ClassVar[bool] = False
+    device_bytes: Bytes = 0.0
+
+    def __init__(self, setting: Setting) -> None:
+        """Read periods, and how many gradients make an update."""
+        keys = setting.keys
+        self._setting = setting
+        self._n_push, self._n_fetch = keys.n_push, keys.n_fetch
+        updates = keys.softsync or setting.workers.count
+        self._per_update = max(setting.workers.count // updates, 1)
+        self.steps_per_update = float(self._n_push * self._per_update)
+
+    def simulate(self) -> Run:
+        """Let workers work until the rate of each is known."""
+        run = Run(self._setting, lcm(self._n_push, self._n_fetch))
+        servers = Servers(run.clock, self._setting, per_update=self._per_update)
+        run.go(partial(self._work, run, servers), is_spread=True)
+        return run
+
+    def _work(self, run: Run, servers: Servers, worker: Worker) -> Process:
+        read = 0
+        while True:
+            if worker.steps % self._n_fetch == 0:
+                run.lap(worker)
+                run.note("pull", worker.number)
+                read = yield from servers.pull(worker)
+            yield worker.compute()
+            if worker.steps % self._n_push == 0:
+                applied = yield from servers.push(worker)
+                run.note("add", worker.number)
+                worker.applied(applied - read)

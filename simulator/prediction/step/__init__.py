@@ -1,0 +1,1 @@
+"""One training step: stage balance, schedule, priced ops and steady state."""

@@ -1,0 +1,27 @@
+"""The figures of one plan that a sweep keeps."""
+
+from __future__ import annotations
+
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.predict import predict
+from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.results.utilization import model_flop
+from rehearsal.simulator.prediction.sweeping.points import Measures
+
+
+def measured(plan: Plan, engine: Engine) -> Measures:
+    """Figures that an engine predicts for a plan with micro-batches."""
+    result = predict(plan, engine=engine)
+    has_tokens = result.job.model.tokens_per_sample > 1
+    return Measures(
+        devices=result.world_size,
+        step_time_s=result.step_time_s,
+        interval_s=result.interval_s,
+        samples_per_s=result.samples_per_s,
+        tokens_per_s=result.tokens_per_s if has_tokens else None,
+        sample_flop=model_flop(result.job) / result.job.plan.batch.global_,
+        mfu=result.mfu,
+        breakdown=result.breakdown,
+        memory_peak_bytes=result.memory_peak_bytes,
+        memory_capacity_bytes=result.job.cluster.device.memory,
+    )

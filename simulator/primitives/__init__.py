@@ -1,0 +1,1 @@
+"""What a training step is made of: ops, the device mesh and pipeline schedules."""

@@ -1,0 +1,1 @@
+"""Process-level helpers: progress, atomic writes, child processes and GC control."""

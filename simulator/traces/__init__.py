@@ -1,5 +1,0 @@
-"""A profiler's trace beside the prediction of the same plan."""
-
-from rehearsal.simulator.traces.beside import TraceComparison, compare_trace
-
-__all__ = ["TraceComparison", "compare_trace"]
