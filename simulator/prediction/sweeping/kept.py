@@ -104,7 +104,6 @@ def code_version() -> str:
     """Hash of all that predictions depend on: code, data sheets, profiles, Python."""
     digest = hashlib.sha256(f"{VERSION} {sys.version_info[:2]}".encode())
     root = f"{_PACKAGES}{os.sep}"
-    digest.update((_PACKAGES / "records.py").read_bytes())
     for package in _CODE:
         for folder, folders, names in os.walk(f"{root}{package}"):
             folders.sort()
