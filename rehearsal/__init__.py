@@ -10,7 +10,13 @@ costs nothing: the command line does so before it knows what it is asked for.
 """
 
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING
+
+# A wheel has the subpackages in this folder. A checkout has them one level up, and
+# links to them here only if it was made with symbolic links (on Windows it is not).
+if not Path(__file__).with_name("simulator").is_dir():
+    __path__.append(str(Path(__file__).parents[1]))
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.comparing import Comparison, compare

@@ -60,6 +60,7 @@ MOVED = {
     "calibration": "rehearsal.calibration",
     "calibration.torch_engine.studies": "rehearsal.calibration.studies",
     "simulator": "rehearsal.simulator",
+    "simulator.__main__": "rehearsal.__main__",
 } | {
     f"{package}.{old}": f"rehearsal.simulator.{new}"
     for package in ("simulator", "rehearsal.simulator")

@@ -1,15 +1,14 @@
-"""Programs that are older than the name `rehearsal` go on working.
+"""Keeps the import names of earlier releases working.
 
-They say `from simulator import Plan`, `python -m simulator` or
-`python -m calibration.fitting.links`. Python still finds both folders by these names:
-in a checkout as they are, where it is installed as one file each (pyproject.toml),
-which steps aside for a user's own module.
-Either then asks for today's modules in its place, so that an object is the same under
-both names.
+Programs say `from simulator import Plan`, `python -m calibration.fitting.links` or
+`from rehearsal.simulator.plan import Plan`. Each such name imports the current module
+(`moved.py`), so an object is the same under both names. A wheel installs `simulator`
+and `calibration` as one file each, which yields to a user's module of that name.
 """
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 from importlib import import_module, util
 from importlib.abc import InspectLoader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
@@ -33,8 +32,15 @@ def stand_in(name: str) -> None:
         if users.loader:
             users.loader.exec_module(module)
         return
-    public = "rehearsal" if name == "simulator" else MOVED[name]
-    sys.modules[name] = import_module(public)
+    if name == "simulator":
+        public = import_module("rehearsal")
+        vars(sys.modules[name]).update(
+            __all__=public.__all__,
+            __getattr__=partial(getattr, public),
+            __dir__=partial(dir, public),
+        )
+    else:
+        sys.modules[name] = import_module(MOVED[name])
     redirect_below(name)
 
 

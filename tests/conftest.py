@@ -18,8 +18,9 @@ gc.set_threshold(200_000, 50, 50)
 settings.register_profile("rehearsal", derandomize=True, deadline=None)
 settings.load_profile("rehearsal")
 
-# Tests of several processes, threads and signals, which a busy machine can hold up.
-# One that fails goes once more, and the summary says so; others have no such excuse.
+# A busy machine can make multi-process tests time out. Only a timeout is retried: any
+# other failure may be a race, which a retry would hide.
+TIMEOUTS = ["Timeout", "timed out"]
 OF_PROCESSES = (
     "torch",
     "calibration/emulation",
@@ -33,7 +34,7 @@ def pytest_collection_modifyitems(items):
     again = [Path(__file__).parent / path for path in OF_PROCESSES]
     for item in items:
         if any(map(item.path.is_relative_to, again)):
-            item.add_marker(pytest.mark.flaky(reruns=1))
+            item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUTS))
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -3,9 +3,12 @@
 import os
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
+
+from rehearsal.moved import MOVED
 
 ROOT = Path(__file__).parents[1]
 PLAN = str(ROOT / "plans" / "mlp-1gpu-small.toml")
@@ -38,6 +41,20 @@ from rehearsal.simulator.output.reporting.report import text_report
 assert report.text_report is text_report
 """
     python("-c", program)
+
+
+def test_modules_are_attributes_of_the_old_package():
+    program = """
+from simulator import errors, plan
+import rehearsal
+assert errors.PlanError is rehearsal.PlanError and plan.Plan is rehearsal.Plan
+"""
+    python("-c", program)
+
+
+@pytest.mark.parametrize("old", [name for name in MOVED if "rehearsal." in name])
+def test_a_moved_module_imports_under_its_released_name(old):
+    assert import_module(old) is import_module(MOVED[old])
 
 
 @pytest.mark.parametrize("name", ["rehearsal", "simulator"])

@@ -22,6 +22,7 @@ from typing import Any, Self
 
 import numpy as np
 
+import rehearsal
 from rehearsal.calibration.emulation.blueprint import (
     HOME,
     address_of,
@@ -37,7 +38,7 @@ from rehearsal.topologies.graphs.arrays import Integers
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Seconds
 
-_ROOT = Path(__file__).parents[3]
+_ROOT = Path(rehearsal.__file__).parents[1]
 _CLOSED = "the emulated network is closed; use it in its block"
 _LEAVE: Seconds = 10.0  # for processes to end, before an error says they did not
 

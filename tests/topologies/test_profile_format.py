@@ -17,7 +17,7 @@ from rehearsal.topologies.profile_file import (
 )
 
 ROOT = Path(__file__).parents[2]
-MEASURED = ROOT / "benchmarks" / "results" / "cpu-profile-2026-11-21.toml"
+MEASURED = ROOT / "plans" / "profiles" / "cpu-profile-2026-11-21.toml"
 WRONG = {
     "constants.kernel_tme": ("[constants]", '[constants]\nkernel_tme = "1 us"'),
     "links.loopback.hops": ("[links.loopback]", '[links.loopback]\nhops = "1 us"'),

@@ -16,11 +16,12 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
+import rehearsal
 from rehearsal.calibration.torch_engine.errors import RunError, require_torch
 from rehearsal.calibration.torch_engine.processes.slots import Slot
 from rehearsal.topologies.units import Seconds
 
-_ROOT = Path(__file__).parents[4]
+_ROOT = Path(rehearsal.__file__).parents[1]
 _MODULE = "rehearsal.calibration.torch_engine.processes.fork_server"
 _ENDED = "the process that forks them has ended"
 _PATIENCE: Seconds = 60.0  # for torch to be loaded, and for any answer after that
