@@ -103,6 +103,7 @@ class Times:
         under_way: how long messages on shared links took, host apart, by op [s].
         slowed: how much later ops ended for the messages beside them, by op [s].
         crowded: how much later for the kernels that shared their cores, by op [s].
+        host_start: when the last of its hosts began to issue it [s].
     """
 
     ready: list[float]
@@ -110,6 +111,7 @@ class Times:
     under_way: Mapping[int, Seconds] = field(default_factory=dict)
     slowed: Mapping[int, Seconds] = field(default_factory=dict)
     crowded: Mapping[int, Seconds] = field(default_factory=dict)
+    host_start: Sequence[Seconds] = ()
 
 
 class DeadlockError(Infeasible):

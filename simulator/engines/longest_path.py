@@ -34,10 +34,10 @@ def longest_path(graph: Graph) -> Times:
         alone.run()
         ready, end = alone.ready, alone.end
         if pace is None or not are_beside(graph, ready, alone.host_start, end, pace):
-            return Times(ready, end)
+            return Times(ready, end, host_start=alone.host_start)
     walk = _SlowedWalk(graph, pace)
     walk.run()
-    return Times(walk.ready, walk.end, slowed=walk.slowed)
+    return Times(walk.ready, walk.end, slowed=walk.slowed, host_start=walk.host_start)
 
 
 def _visits(graph: Graph) -> Iterator[int]:

@@ -1,15 +1,15 @@
-"""The time of a step with many micro-batches, from a step with few.
+"""The time of a step with many micro-batches, extrapolated from a step with few.
 
-Once a pipeline is full, every round of micro-batches does what the one before did, a
-round's time later. A step is run with few rounds:
+Once a pipeline is full, each round of micro-batches usually repeats the previous one, a
+period T later. A short step is simulated, and two moments are read from it:
 
-* up to a moment D it does what a step with more rounds does; then it begins to drain;
-* between a moment S and D, each rank does what it did a round before, and all of it
-  later by one and the same time T.
+* D, when the first op becomes ready that differs from those of a longer step;
+* S, from when on every op of every stream starts and ends T later in the next round.
 
-If D is at least 2 T after S, then what is under way at D is what was under way a round
-before, and any further round takes T too, as long as hosts issue it in no more. Else
-more rounds are run, and at last all. The answer is that of all, but for rounding.
+If D is at least 2 T after S, the state at D equals the state at D - T, so each further
+round adds exactly T. A stream whose backlog grows or shrinks has a period of its own
+and never passes this test. Then a longer step is tried, and finally the whole one. The
+result equals that of the whole step up to rounding.
 """
 
 from __future__ import annotations
@@ -111,10 +111,9 @@ def few_rounds(
     """
     for less, short, more in short_steps(base):
         found = run(priced(short, seed=seed))
-        courses = _courses(found, less)
-        if courses:
-            windows = tuple(course.window for course in courses)
-            return Steady(found, less, courses[0].round_time, more, windows)
+        period = _period(found, less)
+        if period is not None:
+            return Steady(found, less, period.time, more, period.windows)
     return None
 
 
@@ -178,106 +177,152 @@ def _run(job: Job) -> Run:
     return Run(job, graph, times)
 
 
-class _Course(NamedTuple):
-    """How a rank went on while the pipeline was full.
+class _Period(NamedTuple):
+    """The period of all streams, and one such round on each rank [s]."""
+
+    time: Seconds
+    windows: tuple[Window, ...]
+
+
+class _Repeats(NamedTuple):
+    """A rank's program, in which the op at place k recurs at k + `length`.
 
     Fields:
-        round_time: by which each op ended later than a round before [s].
-        host_time: that its host takes to issue a round [s].
-        begin: until when that was not so [s].
-        drain: when it has first done what no round does [s].
-        window: ends of its last kernels before that, a round apart [s].
+        program: ops in the order in which the host issues them.
+        length: ops in a round [1].
+        first, last: range of places k, without the last, for which that holds.
     """
 
-    round_time: Seconds
-    host_time: Seconds
-    begin: Seconds
-    drain: Seconds
-    window: Window
+    program: list[int]
+    length: int
+    first: int
+    last: int
+
+    def pairs(self) -> Iterator[tuple[int, int]]:
+        """Each op that recurs and its recurrence, latest first."""
+        ops = self.program[self.first : self.last + self.length]
+        return zip(reversed(ops[: -self.length]), reversed(ops), strict=False)
 
 
-def _courses(run: Run, less: ScheduledPlan) -> list[_Course]:
-    """How each rank goes on, if all further rounds take the same time; else none.
+def _period(run: Run, less: ScheduledPlan) -> _Period | None:
+    """The period that every further round has; None if the run does not prove one.
 
     Args:
         run: of a short step.
-        less: the same with a round less.
+        less: the same with one round less.
     """
+    found = [
+        _repeats(run, rank, len(run.job.rows[rank]) - len(row))
+        for rank, row in enumerate(less.rows)
+    ]
+    ranks = [each for each in found if each is not None]
+    if len(ranks) < len(found):
+        return None
     rounding = _ROUNDING * max(run.times.end)
-
-    def courses_until(latest: Seconds) -> list[_Course | None]:
-        return [
-            _course(run, rank, len(run.job.rows[rank]) - len(row), rounding, latest)
-            for rank, row in enumerate(less.rows)
-        ]
-
-    found = courses_until(inf)
-    courses = [course for course in found if course is not None]
-    if run.job.routed is not None and courses:
-        found = courses_until(min(course.drain for course in courses))
-        courses = [course for course in found if course is not None]
-    time = courses[0].round_time if courses else 0.0
-    is_common = len(courses) == len(found) and all(
-        abs(course.round_time - time) <= rounding
-        and course.host_time <= time + rounding
-        for course in courses
-    )
-    if not is_common:
-        return []
-    window = min(each.drain for each in courses) - max(each.begin for each in courses)
-    return courses if window >= 2 * time - rounding else []
+    drain = min(_first_ready(run, each, each.last + each.length) for each in ranks)
+    window = _last_round(run, ranks[0], drain + rounding)
+    if window is None:
+        return None
+    time = window[1] - window[0]
+    # A longer step runs the ops of its next round where this one begins to drain.
+    drain = min(drain, time + min(_first_ready(run, each, each.last) for each in ranks))
+    windows = []
+    for each in ranks:
+        window = _last_round(run, each, drain + rounding)
+        if (
+            window is None
+            or not _is_periodic(run, each, time, drain, rounding)
+            or not _is_host_steady(run, each, time, rounding)
+        ):
+            return None
+        windows.append(window)
+    return _Period(time, tuple(windows))
 
 
-def _course(
-    run: Run, rank: int, passes: int, rounding: Seconds, latest: Seconds
-) -> _Course | None:
-    """Course of a rank; None if its passes do not come in rounds of so many.
-
-    Args:
-        run: of a short step.
-        rank: whose course it is.
-        passes: of a round [1].
-        rounding: that does not count [s].
-        latest: end of what is looked at. On a network that messages share, what drains
-            is felt by those before it, from when it can begin [s].
-    """
+def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
+    """Where a rank's program repeats in rounds of so many passes; None if nowhere."""
     middle = _middle(run, rank, passes)
     if middle is None:
         return None
-    graph, end = run.graph, run.times.end
-    order = order_of(run.job.workload)
-    places = order.places
-    first, again = middle
-    program = graph.programs[rank]
-    pairs = list(zip(program, program[again - first :], strict=False))
-    drain = first
-    while (
-        drain < len(pairs)
-        and places[pairs[drain][0]] == places[pairs[drain][1]]
-        and end[pairs[drain][1]] <= latest
-    ):
-        drain += 1
-    is_compute = order.dependencies.is_compute
-    kernels = (pair for pair in reversed(pairs[first:drain]) if is_compute[pair[1]])
-    last = next(kernels, None)
-    if last is None:
-        return None
-    one, other = last
-    later = end[other] - end[one]
-    window = end[one], end[other]
-    unlike = (
-        end[one]
-        for one, other in reversed(pairs[:drain])
-        if places[one] != places[other] or abs(end[other] - end[one] - later) > rounding
-    )
-    draining = end if run.job.routed is None else run.times.ready
-    return _Course(
-        round_time=later,
-        host_time=sum(graph.host[index] for index in program[first:again]),
-        begin=next(unlike, 0.0),
-        drain=min(latest, draining[pairs[drain][1]] if drain < len(pairs) else inf),
-        window=window,
-    )
+    program, places = run.graph.programs[rank], order_of(run.job.workload).places
+    bodies = [places[index] for index in program]
+    first = last = middle[0]
+    length = middle[1] - first
+    while last + length < len(bodies) and bodies[last] == bodies[last + length]:
+        last += 1
+    while first and bodies[first - 1] == bodies[first - 1 + length]:
+        first -= 1
+    return _Repeats(program, length, first, last) if last - first >= length else None
+
+
+def _first_ready(run: Run, rank: _Repeats, place: int) -> Seconds:
+    """When the first op from a place of the program on is ready, on any stream [s]."""
+    return min(map(run.times.ready.__getitem__, rank.program[place:]), default=inf)
+
+
+def _last_round(run: Run, rank: _Repeats, until: Seconds) -> Window | None:
+    """Ends of a rank's last kernel before a moment, and of the same a round earlier."""
+    is_compute, end = order_of(run.job.workload).dependencies.is_compute, run.times.end
+    for one, other in rank.pairs():
+        if is_compute[other] and end[other] <= until:
+            return end[one], end[other]
+    return None
+
+
+def _is_periodic(
+    run: Run, rank: _Repeats, time: Seconds, drain: Seconds, rounding: Seconds
+) -> bool:
+    """Whether all streams of a rank do the same in the two periods before the drain.
+
+    Args:
+        run: of a short step.
+        rank: its program.
+        time: the period [s].
+        drain: until when the short step equals a longer one [s].
+        rounding: differences that do not count [s].
+    """
+    ready, end = run.times.ready, run.times.end
+    begin, middle = drain - 2 * time + rounding, drain - time - rounding
+    program, first = rank.program, rank.first
+    if any(end[index] > begin for index in program[:first]):
+        return False
+    if any(end[index] > begin + time for index in program[first : first + rank.length]):
+        return False
+    for one, other in rank.pairs():
+        for moments in (ready, end):
+            early, late = moments[one], moments[other] - time
+            if -rounding <= late - early <= rounding:
+                continue
+            # With a backlog the two can lie on either side of the period.
+            if min(early, late) < middle and max(early, late) > begin:
+                return False
+    return True
+
+
+def _is_host_steady(run: Run, rank: _Repeats, time: Seconds, rounding: Seconds) -> bool:
+    """Whether a host has the period of its device, or is too far ahead to matter.
+
+    A host that gains on its device in every round may still delay the end of a short
+    step, but not that of a long one.
+    """
+    graph, times = run.graph, run.times
+    free, issues = 0.0, []
+    for index in rank.program:
+        issues.append(free)
+        if graph.host_waits[index]:
+            free = times.host_start[index]
+        free += graph.host[index]
+    last = rank.last - 1
+    gain = time - (issues[last + rank.length] - issues[last])
+    if gain <= rounding:
+        return gain >= -rounding
+    for index, issue in zip(rank.program[last:], issues[last:], strict=True):
+        lead = max(graph.host[index], graph.issued[index] - graph.busy[index])
+        if issue + lead > times.ready[index]:
+            return False
+        if graph.host_waits[index]:
+            break
+    return True
 
 
 def _middle(run: Run, rank: int, passes: int) -> tuple[int, int] | None:
