@@ -18,13 +18,13 @@ runs all of it, as far as a CPU can, in seconds: so the tests do.
 
 from __future__ import annotations
 
-import argparse
 import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+import click
 import torch
 
 from rehearsal.calibration.machine.calibrate import calibrate
@@ -33,7 +33,9 @@ from rehearsal.calibration.machine.split_runs import split_runs
 from rehearsal.calibration.machine.sweep import to_stderr
 from rehearsal.calibration.machine.table_of_steps import steps_table, summaries
 from rehearsal.calibration.measuring_conditions import conditions, quieten
+from rehearsal.calibration.program import keep_backup, run_program
 from rehearsal.simulator.planning.text.dumping import to_toml
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.units import Seconds
 
 _SHARES = {"kernels": 0.45, "steps": 0.4, "copies": 0.05, "splits": 0.1}
@@ -56,6 +58,8 @@ def run(folder: Path, device: str, grid: str, budget: Seconds) -> dict[str, Any]
     quieten()
     folder.mkdir(parents=True, exist_ok=True)
     profile, begin = folder / "gpu.toml", time.monotonic()
+    keep_backup(profile)
+    keep_backup(folder / "results.toml")
     results: dict[str, Any] = {"conditions": conditions(device), "skipped": []}
     formats = _FORMATS[device]
     limit = _SHARES["kernels"] * budget
@@ -69,7 +73,7 @@ def run(folder: Path, device: str, grid: str, budget: Seconds) -> dict[str, Any]
         except (RuntimeError, ImportError, OSError, ValueError) as error:
             reason = f"{name}: {type(error).__name__}: {error}"
             results["skipped"].append(reason.splitlines()[0])
-        (folder / "results.toml").write_text(to_toml(results), encoding="utf-8")
+        write_text(folder / "results.toml", to_toml(results))
         to_stderr(f"{name}: done after {time.monotonic() - begin:.0f} s")
 
     part(
@@ -80,24 +84,27 @@ def run(folder: Path, device: str, grid: str, budget: Seconds) -> dict[str, Any]
     part("splits", lambda end: split_runs(device, end, most))
     results["summary"] = summaries(results.get("steps", []))
     results["took"] = f"{time.monotonic() - begin:.0f} s"
-    (folder / "results.toml").write_text(to_toml(results), encoding="utf-8")
+    write_text(folder / "results.toml", to_toml(results))
     return results
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the suite that the command line asks for."""
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--budget", type=float, default=600.0)
-    parser.add_argument("--device", choices=["cuda", "cpu"], default="cuda")
-    parser.add_argument("--grid", default="gpu")
-    options = parser.parse_args(arguments)
-    if options.device == "cuda" and not torch.cuda.is_available():
-        parser.error("torch sees no NVIDIA GPU; --device cpu --grid toy runs without")
-    results = run(options.folder, options.device, options.grid, options.budget)
-    for row in results["summary"]:
-        sys.stdout.write(f"{row}\n")
-    return 0
+    """Run the command line and return the exit code."""
+    return run_program(_suite, arguments)
+
+
+@click.command("gpu_suite")
+@click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
+@click.option("--budget", type=float, default=600.0, help="Time limit in seconds.")
+@click.option("--device", type=click.Choice(["cuda", "cpu"]), default="cuda")
+@click.option("--grid", default="gpu", help="Which sizes to measure.")
+def _suite(folder: Path, budget: Seconds, device: str, grid: str) -> None:
+    """Measure kernels, steps, copies and splits on one NVIDIA GPU."""
+    if device == "cuda" and not torch.cuda.is_available():
+        problem = "torch sees no NVIDIA GPU; --device cpu --grid toy runs without"
+        raise click.UsageError(problem)
+    for row in run(folder, device, grid, budget)["summary"]:
+        click.echo(row)
 
 
 if __name__ == "__main__":

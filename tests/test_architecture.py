@@ -22,7 +22,7 @@ HEAVY = {
     "matplotlib": "simulator/output/plot simulator/analyses simulator/api.py",
     "pandas": "",
     "joblib": "simulator/prediction/sweeping",
-    "click": "simulator/cli",
+    "click": "simulator/cli calibration",
     "pydantic": "simulator/planning simulator/cli/schema.py"
     " simulator/prediction/collective_benchmark/plan.py"
     " simulator/prediction/similarity_search/plan.py",

@@ -8,11 +8,12 @@ the flows run.
 
 from __future__ import annotations
 
-import argparse
 import sys
 from itertools import permutations
 from random import Random
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+import click
 
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.exchange import Flow, exchange
@@ -23,8 +24,8 @@ from rehearsal.calibration.emulation.prediction import (
     predict,
 )
 from rehearsal.calibration.emulation.shape import Shape
+from rehearsal.calibration.program import run_program
 from rehearsal.calibration.scoring.statistics import summarize
-from rehearsal.simulator.errors import RehearsalError
 from rehearsal.topologies.graphs.families import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import (
@@ -65,34 +66,38 @@ class _Row(NamedTuple):
 
 def main(words: list[str] | None = None) -> int:
     """Print the table and return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m rehearsal.calibration.emulation")
-    parser.add_argument("--bandwidth", default="100 Mbit/s", help="of every link")
-    parser.add_argument("--seed", type=int, default=1, help="of the flows")
-    parser.add_argument("--rounds", type=int, default=3, help="on each graph")
-    parser.add_argument("--queueing", default="fair", choices=("fair", "first-come"))
-    parser.add_argument(
-        "--unplug", action="store_true", help="a cable of each graph, at the end"
-    )
-    given = parser.parse_args(words)
+    return run_program(_demonstrate, words)
+
+
+@click.command("emulation")
+@click.option("--bandwidth", "rate", default="100 Mbit/s", help="Rate of every link.")
+@click.option("--seed", type=int, default=1, help="Seed of the flows.")
+@click.option("--rounds", type=int, default=3, help="Rounds on each graph.")
+@click.option("--queueing", type=click.Choice(["fair", "first-come"]), default="fair")
+@click.option("--unplug", is_flag=True, help="Finally unplug a cable of each graph.")
+def _demonstrate(
+    rate: str,
+    seed: int,
+    rounds: int,
+    queueing: Literal["fair", "first-come"],
+    unplug: bool,
+) -> None:
+    """Predict and measure random flows on four emulated graphs."""
     try:
-        bandwidth = parse_quantity(given.bandwidth, "B/s")
-        shape = Shape(queueing=given.queueing)
-        constants = measure_constants(bandwidth, shape)
-        _say(f"seed {given.seed}, {shape}")
-        _say(
-            f"two hosts: {format_quantity(constants.share * bandwidth, 'B/s', 4)} of "
-            f"payload, {constants.share / shape.payload_share:.4f} of what is shaped"
-        )
-        rng = Random(given.seed)  # noqa: S311 - no secrets
-        _show(bandwidth, shape, constants, rng, given.rounds)
-        if given.unplug:
-            _show_unplugged(bandwidth)
+        bandwidth = parse_quantity(rate, "B/s")
     except UnitError as error:
-        parser.error(str(error))
-    except RehearsalError as error:
-        sys.stderr.write(f"{error}\n")
-        return error.exit_code
-    return 0
+        raise click.BadParameter(str(error), param_hint="--bandwidth") from None
+    shape = Shape(queueing=queueing)
+    constants = measure_constants(bandwidth, shape)
+    _say(f"seed {seed}, {shape}")
+    _say(
+        f"two hosts: {format_quantity(constants.share * bandwidth, 'B/s', 4)} of "
+        f"payload, {constants.share / shape.payload_share:.4f} of what is shaped"
+    )
+    rng = Random(seed)  # noqa: S311 - no secrets
+    _show(bandwidth, shape, constants, rng, rounds)
+    if unplug:
+        _show_unplugged(bandwidth)
 
 
 def _show(

@@ -18,7 +18,6 @@ shortest time are neither fitted nor reported.
 
 from __future__ import annotations
 
-import argparse
 import csv
 import sys
 import tomllib
@@ -27,11 +26,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
 import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
 from rehearsal.calibration.fitting.steps import fit_steps, left_out, step_rows
+from rehearsal.calibration.program import run_program
 from rehearsal.calibration.scoring.kernels import LIBRARIES
 from rehearsal.calibration.scoring.kernels import kernels as convolutions
 from rehearsal.calibration.scoring.statistics import Errors, summarize
@@ -278,13 +279,17 @@ def _ranges(problem: KernelProblem, values: Mapping[str, float]) -> dict[str, st
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the fit that the command line names, and print values and errors."""
-    parser = argparse.ArgumentParser(
-        prog="python -m rehearsal.calibration.fitting.kernels"
-    )
-    known = sorted(path.stem for path in FOLDER.glob("*.toml"))
-    parser.add_argument("name", choices=known, metavar="NAME")
-    problem = read_kernels(parser.parse_args(arguments).name)
+    """Run the command line and return the exit code."""
+    return run_program(_fit, arguments)
+
+
+@click.command("fitting.kernels")
+@click.argument(
+    "name", type=click.Choice(sorted(path.stem for path in FOLDER.glob("*.toml")))
+)
+def _fit(name: str) -> None:
+    """Run a declared kernel fit, and print its constants and errors."""
+    problem = read_kernels(name)
     values = fit_all(problem)
     ranges = _ranges(problem, values)
     lines = [
@@ -297,8 +302,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             f"{kind}, {'fitted on' if is_fit else 'outside the fit'}: {errors.rows}"
             f" rows, MAPE {errors.mape:.1%}, bias {errors.bias:+.1%}"
         )
-    print("\n".join(lines))  # noqa: T201 - what it is for
-    return 0
+    click.echo("\n".join(lines))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -11,13 +10,16 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from platform import python_version
 
+import click
 import numpy as np
 
 from rehearsal.calibration.fitting.declaration import Declaration, declared_names
 from rehearsal.calibration.fitting.profile import Fit, fit_named
 from rehearsal.calibration.fitting.repricing import unit_of
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.calibration.program import run_program
+from rehearsal.simulator.cli.options import FILE
 from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile_file import PROFILES, parse_profile
 from rehearsal.topologies.units import format_quantity
 
@@ -27,31 +29,25 @@ _MANY = 3  # tables, whose names are then only in the record of the fit
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Fit, say how well, and write the profile; return the exit code."""
-    parser = argparse.ArgumentParser(
-        prog=PROGRAM,
-        description="Fit a profile's constants to published step times.",
-    )
-    parser.add_argument("name", help=f"a declared fit: {', '.join(declared_names())}")
-    parser.add_argument("--output", type=Path, help="instead of topologies/profiles")
-    parser.add_argument(
-        "--dry-run", action="store_true", help="print the profile, write nothing"
-    )
-    options = parser.parse_args(arguments)
-    try:
-        fitted = fit_named(options.name)
-    except RehearsalError as error:
-        sys.stderr.write(f"{error}\n")
-        return error.exit_code
+    """Run the command line and return the exit code."""
+    return run_program(_fit, arguments)
+
+
+@click.command("fitting.profile", epilog=f"NAME: {', '.join(declared_names())}")
+@click.argument("name")
+@click.option("--output", type=FILE, help="Write here, not to topologies/profiles.")
+@click.option("--dry-run", is_flag=True, help="Print the profile, write nothing.")
+def _fit(name: str, output: Path | None, dry_run: bool) -> None:
+    """Fit a profile's constants to published step times."""
+    fitted = fit_named(name)
     text = profile_text(fitted, datetime.now(tz=UTC).date().isoformat())
     sys.stderr.write(summary(fitted))
-    if options.dry_run:
+    if dry_run:
         sys.stdout.write(text)
-        return 0
-    path = options.output or PROFILES / f"{fitted.declaration.profile}.toml"
-    path.write_text(text, encoding="utf-8")
+        return
+    path = output or PROFILES / f"{fitted.declaration.profile}.toml"
+    write_text(path, text)
     sys.stderr.write(f"wrote {path}\n")
-    return 0
 
 
 def summary(fitted: Fit) -> str:

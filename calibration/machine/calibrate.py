@@ -40,8 +40,9 @@ def calibrate(  # noqa: PLR0913 - the options of a command
 ) -> None:
     """Measure kernels and links, and write a profile.
 
-    Interrupted, or at the end of the budget, it writes what is finished: interrupted,
-    beside an older `out`. In case it is killed, that file has as much meanwhile.
+    At the end of the budget it writes what is finished. After an interrupt or an error
+    it does too, but beside an older `out`. That file is also kept up to date meanwhile,
+    in case the process is killed.
 
     Args:
         out: file of the profile.
@@ -68,7 +69,6 @@ def calibrate(  # noqa: PLR0913 - the options of a command
     sizes = GRIDS[name]
     sweeps: dict[str, Sweep] = {}
     measured = Links({}, ())
-    is_interrupted = False
     draft = Draft(out)
 
     def text(*, is_complete: bool = False) -> str:
@@ -103,15 +103,16 @@ def calibrate(  # noqa: PLR0913 - the options of a command
                 sweep.run(sizes)
         if with_links and time.monotonic() < deadline:
             measured = measured_links(device, say)
-    except KeyboardInterrupt:
-        is_interrupted = True
+    except BaseException:  # Ctrl-C, OOM, a rank that hangs: keep the measured kernels
+        if any(sweep.measured for sweep in sweeps.values()):
+            place = draft.place(is_whole=False)
+            draft.finish(text(), is_whole=False)
+            say(f"interrupted; what is finished is written to {place}")
+        raise
     if not any(sweep.measured for sweep in sweeps.values()):
         raise KeyboardInterrupt
-    is_complete = not is_interrupted and all(s.is_complete for s in sweeps.values())
-    draft.finish(text(is_complete=is_complete), is_whole=not is_interrupted)
-    if is_interrupted:
-        say("interrupted; what is finished is written")
-        raise KeyboardInterrupt
+    is_complete = all(sweep.is_complete for sweep in sweeps.values())
+    draft.finish(text(is_complete=is_complete), is_whole=True)
 
 
 def name_of(device: str) -> str:

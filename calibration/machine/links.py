@@ -8,9 +8,12 @@ other; what further collectives give is kept row by row.
 from __future__ import annotations
 
 import multiprocessing
+import os
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +22,7 @@ import torch.distributed as dist
 
 from rehearsal.calibration.fitting.links import LinkProblem, fit_links
 from rehearsal.calibration.machine.sweep import Say
+from rehearsal.calibration.torch_engine.processes.slots import Slot
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.process.child_process import deaf_children, run_as_child
 from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
@@ -86,14 +90,19 @@ def measured_links(device: str, say: Say) -> Links:
 
 def exchanged(device: str, sizes: Sequence[int] = SIZES) -> list[Row]:
     """Times of every pattern and size, between two new processes."""
+    # A TCPStore would listen on all interfaces, whatever host it is given.
+    with TemporaryDirectory(prefix="rehearsal-") as folder:
+        return _exchanged(str(Path(folder, "store")), device, sizes)
+
+
+def _exchanged(store: str, device: str, sizes: Sequence[int]) -> list[Row]:
     context = multiprocessing.get_context("spawn")
     with deaf_children():
         answers = context.Queue()  # whose tracker is a process too
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     ranks = [
         context.Process(
             target=run_as_child,
-            args=(__name__, "_rank", rank, store.port, device, tuple(sizes), answers),
+            args=(__name__, "_rank", rank, store, device, tuple(sizes), answers),
             daemon=True,
         )
         for rank in range(2)
@@ -117,11 +126,12 @@ def exchanged(device: str, sizes: Sequence[int] = SIZES) -> list[Row]:
 
 
 def _rank(
-    rank: int, port: int, device: str, sizes: Sequence[int], answers: Any
+    rank: int, path: str, device: str, sizes: Sequence[int], answers: Any
 ) -> None:
     """Time all exchanges as one of the two, and answer."""
     torch.set_num_threads(1)
-    store = dist.TCPStore("127.0.0.1", port, is_master=False)
+    os.environ.update(Slot().variables())  # else gloo binds the host name's address
+    store = dist.FileStore(path, 2)
     # Two ranks on one card cannot use NCCL, so that gloo carries CUDA tensors too.
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
     answers.put(

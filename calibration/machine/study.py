@@ -10,7 +10,6 @@ plans' own operators, each timed by itself just before.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
 import time
@@ -19,16 +18,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import click
+
 from rehearsal.calibration.machine.clock import Clock
 from rehearsal.calibration.machine.steps import Step, measured_step
 from rehearsal.calibration.machine.studied_networks import STUDIES
 from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
 from rehearsal.calibration.measuring_conditions import conditions, quieten
+from rehearsal.calibration.program import run_program
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.cli.options import FILE
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.prediction.step.job import prepare
-from rehearsal.simulator.process.writing import whole_file
+from rehearsal.simulator.process.writing import Draft
 from rehearsal.topologies.units import Ratio, Seconds, format_quantity
 
 _ROUNDS = 1  # of operators and steps, in turn; the mean counts
@@ -158,28 +161,30 @@ def line(row: Row) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the study that the command line names."""
-    parser = argparse.ArgumentParser(
-        prog="python -m rehearsal.calibration.machine.study"
-    )
-    parser.add_argument("profile", type=Path, help="that predicts")
-    parser.add_argument("out", type=Path, help="file to write")
-    parser.add_argument("study", nargs="?", choices=sorted(STUDIES), default="cpu")
-    options = parser.parse_args(arguments)
-    profile, out = options.profile, options.out
+    """Run the command line and return the exit code."""
+    return run_program(_measure, arguments)
+
+
+@click.command("machine.study")
+@click.argument("profile", type=click.Path(path_type=Path))
+@click.argument("out", type=FILE)
+@click.argument("name", type=click.Choice(sorted(STUDIES)), default="cpu")
+def _measure(profile: Path, out: Path, name: str) -> None:
+    """Time whole steps beside the predictions of PROFILE, and write them to OUT."""
+    if out.exists() and profile.exists() and out.samefile(profile):
+        raise click.UsageError(f"cannot write {out}: it is the profile")
     quieten()
     begin, rows = time.monotonic(), []
-    study = Study(profile, say=lambda _: None)
-    for model, sizes in STUDIES[options.study]:
-        for samples in sizes:
-            rows.append(study.row(model, samples))
-            sys.stdout.write(f"{line(rows[-1])}\n")
-            sys.stdout.flush()
-    summary = results(rows, profile, time.monotonic() - begin)
-    with whole_file(out) as file:
-        file.write_text(to_toml(summary), encoding="utf-8")
-    sys.stdout.write(f"general: {summary['general']}\nown: {summary['own']}\n")
-    return 0
+    study, draft = Study(profile, say=lambda _: None), Draft(out)
+    cases = [(model, samples) for model, sizes in STUDIES[name] for samples in sizes]
+    summary = {}
+    for model, samples in cases:
+        rows.append(study.row(model, samples))
+        summary = results(rows, profile, time.monotonic() - begin)
+        draft.save(to_toml(summary))
+        click.echo(line(rows[-1]))
+    draft.finish(to_toml(summary), is_whole=True)
+    click.echo(f"general: {summary['general']}\nown: {summary['own']}")
 
 
 if __name__ == "__main__":

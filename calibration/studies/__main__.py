@@ -11,22 +11,24 @@
 
 The first needs `python -m rehearsal.calibration.fitting.links gloo-emulated` after it;
 `all` does everything in this order. A study keeps every row that has run; `--resume`
-goes on with those that have not. `again` predicts the rows of a file anew, and runs
-nothing.
+goes on with those that have not. Without `--resume`, an existing file is first copied
+to `NAME.1.bak`. `again` predicts the rows of a file anew, and runs nothing.
 """
 
 from __future__ import annotations
 
-import argparse
 import sys
-import tomllib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from threading import Lock
 from types import ModuleType
+from typing import Any
+
+import click
 
 from rehearsal.calibration.fitting import links
+from rehearsal.calibration.program import keep_backup, run_program
 from rehearsal.calibration.studies import (
     apart_plans,
     capacity,
@@ -38,68 +40,59 @@ from rehearsal.calibration.studies import (
     timed_plans,
     two_hosts,
 )
+from rehearsal.calibration.studies.real_drawing import PROFILE
 from rehearsal.calibration.studies.rows import (
     Row,
     contended,
     errors_of,
-    finished,
-    recorded,
+    plan_key,
+    resumed,
+    stored_rows,
 )
 from rehearsal.calibration.torch_engine.errors import RankError
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.cli.options import FILE
 
 _LINKS = "gloo-emulated"
-_INTERRUPTED = 130  # exit code of what Ctrl-C ends, as shells have it
+_LATER = "# These predictions are later than the runs: `again` made them."
+_KINDS = {"study": timed_plans, "real": real_plans, "apart": apart_plans}
+_COUNT = click.IntRange(min=1)
+_LINK_REPEATS, _STUDY_REPEATS, _ORDER_REPEATS = 9, 3, 5
 
 
 def main(words: Sequence[str] | None = None) -> int:
     """Do what is asked and return the exit code."""
-    parser = argparse.ArgumentParser(prog=results.PROGRAM)
-    verbs = parser.add_subparsers(dest="verb", required=True)
-    cable = verbs.add_parser("links", help="measure a cable between two hosts")
-    cable.add_argument("--repeats", type=int, default=9, help="of each case")
-    titles = {
-        "study": "timed kernels",
-        "real": "real kernels",
-        "apart": "workers apart",
-    }
-    for name, title in titles.items():
-        _add_study(verbs.add_parser(name, help=f"predict random plans, run {title}"))
-    curves = verbs.add_parser("curves", help="compare loss curves with real ones")
-    curves.add_argument("--seeds", type=int, default=10, help="of each scheme")
-    curves.add_argument("--resume", action="store_true", help="keep runs of the file")
-    order = verbs.add_parser("orders", help="run rings in right and wrong orders")
-    order.add_argument("--repeats", type=int, default=5, help="steps that count")
-    verbs.add_parser("capacity", help="measure what this machine forwards in all")
-    anew = verbs.add_parser("again", help="predict the rows that have run anew")
-    anew.add_argument("which", choices=tuple(_KINDS))
-    anew.add_argument("--file", type=Path, default=None, help="of the rows")
-    anew.add_argument("--update", action="store_true", help="and write it anew")
-    every = verbs.add_parser("all", help="all of it")
-    _add_study(every)
-    given = parser.parse_args(words)
-    try:
-        _VERBS[given.verb](given)
-    except RehearsalError as error:
-        sys.stderr.write(f"{error}\n")
-        return error.exit_code
-    except KeyboardInterrupt:
-        sys.stderr.write("interrupted; rows that have run are kept, see --resume\n")
-        return _INTERRUPTED
-    return 0
+    return run_program(_studies, words)
 
 
-def _add_study(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--plans", type=int, default=40)
-    parser.add_argument("--repeats", type=int, default=3, help="steps that count")
-    parser.add_argument("--predict", action="store_true", help="only predict")
-    parser.add_argument("--resume", action="store_true", help="keep rows that ran")
-    parser.add_argument("--write", type=Path, default=None, help="file of all rows")
+@click.group("studies")
+def _studies() -> None:
+    """Measure emulated networks and compare them with predictions.
+
+    An interrupted study keeps the rows that have run; continue it with --resume.
+    """
 
 
-def _links(given: argparse.Namespace) -> None:
-    for row in two_hosts.write(given.repeats):
+def _study_options(command: Callable[..., None]) -> Callable[..., None]:
+    options = (
+        click.option("--seed", type=int, default=1, help="Seed of the random plans."),
+        click.option("--plans", type=_COUNT, default=40, help="Number of plans."),
+        click.option(
+            "--repeats", type=_COUNT, default=_STUDY_REPEATS, help="Timed steps."
+        ),
+        click.option("--predict", is_flag=True, help="Only predict."),
+        click.option("--resume", is_flag=True, help="Keep all rows of the file."),
+        click.option("--write", type=FILE, help="File of all rows."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+@_studies.command("links")
+@click.option("--repeats", type=_COUNT, default=_LINK_REPEATS, help="Runs per case.")
+def _links(repeats: int) -> None:
+    """Measure a cable between two hosts."""
+    for row in two_hosts.write(repeats):
         _print(f"{row['id']:40} {row['time_s']}")
     spent = []
     for sending in sending_cost.measure():
@@ -109,8 +102,11 @@ def _links(given: argparse.Namespace) -> None:
     results.write(sending_cost.NAME, sending_cost.report(spent))
 
 
-def _orders(given: argparse.Namespace) -> None:
-    factors = ring_orders.measure(ring_orders.CASES, given.repeats, _say_factor)
+@_studies.command("orders")
+@click.option("--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Timed steps.")
+def _orders(repeats: int) -> None:
+    """Run rings in right and wrong orders."""
+    factors = ring_orders.measure(ring_orders.CASES, repeats, _say_factor)
     results.write("ring-orders", ring_orders.report(factors))
 
 
@@ -121,7 +117,9 @@ def _say_factor(factor: ring_orders.Factor) -> None:
     )
 
 
-def _capacity(_: argparse.Namespace) -> None:
+@_studies.command("capacity")
+def _capacity() -> None:
+    """Measure the total rate at which this machine forwards."""
     points = []
     for point in capacity.measure():
         points.append(point)
@@ -129,48 +127,70 @@ def _capacity(_: argparse.Namespace) -> None:
     results.write("emulated-capacity", capacity.report(points))
 
 
-def _timed(given: argparse.Namespace) -> None:
-    _study(timed_plans, given)
+@_studies.command("study")
+@_study_options
+def _timed(**options: Any) -> None:
+    """Predict random plans, then run them with timed kernels."""
+    _study(timed_plans, **options)
 
 
-def _real(given: argparse.Namespace) -> None:
-    if not (given.resume or given.predict):
+@_studies.command("real")
+@_study_options
+def _real(**options: Any) -> None:
+    """Predict random plans, then run them with real kernels."""
+    if not (options["resume"] or options["predict"]):
+        keep_backup(results.FOLDER / PROFILE)
         real_plans.profile()
-    _study(real_plans, given)
+    _study(real_plans, **options)
 
 
-def _apart(given: argparse.Namespace) -> None:
-    _study(apart_plans, given)
+@_studies.command("apart")
+@_study_options
+def _apart(**options: Any) -> None:
+    """Predict random plans of asynchronous schemes, then run them."""
+    _study(apart_plans, **options)
 
 
-def _curves(given: argparse.Namespace) -> None:
+@_studies.command("curves")
+@click.option("--seeds", type=_COUNT, default=10, help="Seeds per scheme.")
+@click.option("--resume", is_flag=True, help="Keep the runs of the file.")
+def _curves(seeds: int, resume: bool) -> None:
+    """Compare simulated loss curves with real ones."""
     path = results.FOLDER / f"{learning_curves.NAME}.toml"
-    runs = learning_curves.recorded_runs(path) if given.resume else []
+    runs = learning_curves.recorded_runs(path) if resume else []
+    if not resume:
+        keep_backup(path)
     writing = Lock()
 
     def keep(run: learning_curves.Run) -> None:
         with writing:
             runs.append(run)
-            results.write(path, learning_curves.report(runs, given.seeds))
+            results.write(path, learning_curves.report(runs, seeds))
             _print(f"{run.scheme:24}seed {run.seed}{run.error:+8.1%}")
 
-    learning_curves.measure(given.seeds, tuple(runs), keep)
+    learning_curves.measure(seeds, tuple(runs), keep)
     for scheme, error in learning_curves.median_errors(runs).items():
         _print(f"{scheme:24}median error {error:.1%}")
 
 
-def _again(given: argparse.Namespace) -> None:
-    """Predict rows that have run anew; errors of both halves, and of all."""
-    kind = _KINDS[given.which]
-    path = given.file or results.FOLDER / f"{kind.NAME}.toml"
-    rows = [
-        replace(kind.predicted(row.drawn), seen=row.seen)
-        for row in recorded(path, kind.FIGURES)
+@_studies.command("again")
+@click.argument("which", type=click.Choice(tuple(_KINDS)))
+@click.option("--file", type=click.Path(path_type=Path), help="File of the rows.")
+@click.option("--update", is_flag=True, help="Write the new predictions to the file.")
+def _again(which: str, file: Path | None, update: bool) -> None:
+    """Predict the measured rows again; print errors of both halves, and of all."""
+    kind = _KINDS[which]
+    path = file or results.FOLDER / f"{kind.NAME}.toml"
+    every = [
+        replace(kind.predicted(row.drawn), seen=row.seen, stored=row.stored)
+        if row.seen
+        else row
+        for row in stored_rows(path, kind.FIGURES)
     ]
-    if given.update:
-        seed = tomllib.loads(path.read_text("utf-8"))["seed"]
-        later = "# These predictions are later than the runs: `again` made them."
-        results.write(path, [later, *kind.report(rows, seed)])
+    if update:
+        seed = results.read(path).get("seed", 1)
+        results.write(path, [_LATER, *kind.report(every, seed)])
+    rows = [row for row in every if row.seen]
     for row in rows:
         _print(f"{row.drawn.name:44}{row.predicted:8.3f}{row.error:+8.1%}")
     for name, some in (("even", rows[::2]), ("odd", rows[1::2]), ("all", rows)):
@@ -182,22 +202,38 @@ def _again(given: argparse.Namespace) -> None:
             )
 
 
-def _study(kind: ModuleType, given: argparse.Namespace) -> None:
+def _study(  # noqa: PLR0913 - the options of a command
+    kind: ModuleType,
+    *,
+    seed: int,
+    plans: int,
+    repeats: int,
+    predict: bool,
+    resume: bool,
+    write: Path | None,
+) -> None:
     """Predict all plans of a study, then run those that have not run."""
-    path = given.write or results.FOLDER / f"{kind.NAME}.toml"
-    rows: list[Row] = kind.predicted_rows(given.seed, given.plans)
-    if given.predict:
-        for row in rows:
+    path = write or results.FOLDER / f"{kind.NAME}.toml"
+    drawn: list[Row] = kind.predicted_rows(seed, plans)
+    if predict:
+        for row in drawn:
             _print(f"{row.drawn.name:44}{_figures(row)}")
         return
-    if given.resume:
-        rows = finished(rows, path, kind.FIGURES)
+    rows, remarks = list(drawn), []
+    if resume and path.exists():
+        rows = resumed(stored_rows(path, kind.FIGURES), drawn)
+        remarks = [_LATER] if _LATER in path.read_text("utf-8") else []
+    else:
+        keep_backup(path)
+    wanted = set(map(plan_key, drawn))
+    if others := sum(plan_key(row) not in wanted for row in rows):
+        _print(f"kept {others} rows of plans that this study does not draw")
     for place, row in enumerate(rows):
-        # What is there is kept, however the study ends.
-        results.write(path, kind.report(rows, given.seed))
-        if row.seen is None:
-            rows[place] = _measured(kind, row, given.repeats)
-    results.write(path, kind.report(rows, given.seed))
+        if row.seen is None and plan_key(row) in wanted:
+            # The prediction is on disk before the run, and the result right after it.
+            results.write(path, [*remarks, *kind.report(rows, seed)])
+            rows[place] = _measured(kind, row, repeats)
+            results.write(path, [*remarks, *kind.report(rows, seed)])
     _say_errors(rows)
 
 
@@ -246,32 +282,23 @@ def _print(line: str) -> None:
     sys.stdout.flush()
 
 
-def _all(given: argparse.Namespace) -> None:
-    given.repeats = 9
-    _links(given)
-    links.main([_LINKS])
-    given.repeats = 3
-    _timed(given)
-    _real(given)
-    _apart(given)
-    given.repeats = 5
-    _orders(given)
-    _capacity(given)
+@_studies.command("all")
+@_study_options
+@click.pass_context
+def _all(context: click.Context, /, **options: Any) -> None:
+    """Run links, study, real, apart, orders and capacity."""
+    if not options["predict"]:
+        context.invoke(_links)
+        links.main([_LINKS])
+    for name, command in (("study", _timed), ("real", _real), ("apart", _apart)):
+        path = options["write"]
+        if path and name != "study":  # the three would overwrite each other's rows
+            path = path.with_stem(f"{path.stem}-{name}")
+        context.invoke(command, **{**options, "write": path})
+    if not options["predict"]:
+        context.invoke(_orders)
+        context.invoke(_capacity)
 
-
-_KINDS = {"study": timed_plans, "real": real_plans, "apart": apart_plans}
-
-_VERBS = {
-    "again": _again,
-    "all": _all,
-    "links": _links,
-    "study": _timed,
-    "real": _real,
-    "apart": _apart,
-    "curves": _curves,
-    "orders": _orders,
-    "capacity": _capacity,
-}
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -34,6 +34,7 @@ from rehearsal.calibration.torch_engine.running import Options, as_run
 from rehearsal.calibration.torch_engine.validation import compare
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile_file import PROFILES
 from rehearsal.topologies.units import Count, Seconds
 
@@ -63,8 +64,7 @@ def profile(folder: Path = results.FOLDER, grid: str = "studied") -> None:
     links = (PROFILES / "gloo-emulated.toml").read_text("utf-8")
     cable = tomllib.loads(links)["links"][_LINK] | sending_cost.known()
     lines = ["", f"[links.{_LINK}]", *results.keys(cable)]
-    with path.open("a", encoding="utf-8") as file:
-        file.write("\n".join(lines) + "\n")
+    write_text(path, path.read_text("utf-8") + "\n".join(lines) + "\n")
 
 
 def predicted_rows(seed: int, count: Count, folder: Path = results.FOLDER) -> list[Row]:

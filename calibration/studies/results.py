@@ -13,16 +13,17 @@ from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.text.dumping import toml_value
-from rehearsal.simulator.process.writing import whole_file
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.simulator.version import VERSION
 
 FOLDER = Path(__file__).parents[1] / "measured"
 FORMAT = 1  # of these files; earlier ones name none
 PROGRAM = "python -m rehearsal.calibration.studies"
+_CONDITIONS = ("date", "rehearsal", "python", "torch", "kernel", "cores")
 
 
 class ResultsError(RehearsalError):
-    """A file of results that this version does not read."""
+    """A file of results that cannot be read."""
 
     exit_code = 2
 
@@ -64,19 +65,34 @@ def write(path: str | Path, lines: Iterable[str]) -> None:
         lines: of it.
     """
     target = path if isinstance(path, Path) else FOLDER / f"{path}.toml"
-    with whole_file(target) as file:
-        file.write_text("\n".join(lines) + "\n", "utf-8")
+    write_text(target, "\n".join(lines) + "\n")
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Content of a file that `write` wrote, of this version or an earlier one.
+
+    Raises:
+        ResultsError: it cannot be read, has no rows, or has a later format.
+    """
+    try:
+        tables = tomllib.loads(path.read_text("utf-8"))
+    except OSError as error:
+        raise ResultsError(f"{path}: {error.strerror or error}") from None
+    except ValueError as error:
+        raise ResultsError(f"{path}: not valid TOML: {error}") from None
+    if tables.get("format", FORMAT) not in range(FORMAT + 1):
+        problem = f"its format is {tables['format']!r}; this version reads {FORMAT}"
+        raise ResultsError(f"{path}: {problem}")
+    if not isinstance(tables.get("row"), list):
+        raise ResultsError(f"{path}: not the results of a study: it has no [[row]]")
+    return tables
 
 
 def read_rows(path: Path) -> list[dict[str, Any]]:
-    """Rows of a file that `write` wrote, of this version or an earlier one.
+    """Rows of a file; see `read`."""
+    return list(read(path)["row"])
 
-    Raises:
-        ResultsError: its format is a later one.
-    """
-    tables = tomllib.loads(path.read_text("utf-8"))
-    if tables.get("format", FORMAT) > FORMAT:
-        problem = f"its format is {tables['format']}; this version reads {FORMAT}"
-        raise ResultsError(f"{path}: {problem}")
-    found: list[dict[str, Any]] = tables.get("row", [])
-    return found
+
+def conditions(tables: Mapping[str, Any]) -> str:
+    """Date, versions and machine in the header of a file, on one line."""
+    return ", ".join(f"{key} {tables[key]}" for key in _CONDITIONS if key in tables)

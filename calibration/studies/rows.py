@@ -1,7 +1,7 @@
 """Rows of a study: a plan, what was predicted of it, and what came of its run.
 
 A file has every prediction before the first plan runs, and is written anew after each
-that has run; a study that was interrupted goes on where it ended.
+that has run. Resuming matches rows by plan and never drops one.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from rehearsal.topologies.units import Count, Ratio, Seconds
 
 _DIGITS = 5  # of times in files
 _CONTENDED: Ratio = 1.05
+_BASELINES = ("unshared_s", "alone_s")  # predictions that contention is judged by
 
 Keys = dict[str, Any]
 """A table of a plan."""
@@ -67,12 +68,14 @@ class Row:
         others: what else was predicted, by names in the file: `unshared_s` with a
             cable between every two hosts, `alone_s` with every message alone [s].
         seen: what came of the run; None before it.
+        stored: all its keys in the file that it was read from; they are written back.
     """
 
     drawn: Drawn
     predicted: Seconds
     others: Mapping[str, Any] = field(default_factory=dict)
     seen: Seen | None = None
+    stored: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def error(self) -> float:
@@ -154,6 +157,7 @@ def _summary(rows: Sequence[Row]) -> dict[str, object]:
 def entry(row: Row) -> dict[str, object]:
     """Row as a file has it; its plan is JSON."""
     values: dict[str, object] = {
+        **row.stored,
         "name": row.drawn.name,
         "kind": row.drawn.kind,
         "plan": json.dumps(row.drawn.plan),
@@ -174,54 +178,64 @@ def _short(value: Any) -> Any:
     return round(value, _DIGITS) if isinstance(value, float) else value
 
 
-def finished(rows: Iterable[Row], path: Path, names: Sequence[str]) -> list[Row]:
-    """Rows with what a file of the same plans and predictions has of them.
+def resumed(stored: Sequence[Row], drawn: Iterable[Row]) -> list[Row]:
+    """All stored rows in their order, then the drawn plans that are not among them.
 
-    Args:
-        rows: that have not run.
-        path: of a file that `entry` wrote.
-        names: of further figures of a run.
+    A measured row keeps the prediction that was made before its run. A row that has
+    not run takes the current prediction.
     """
-    if not path.exists():
-        return list(rows)
-    entries = results.read_rows(path)
-    known = {(written["plan"], written["predicted_s"]): written for written in entries}
-    return [_with(row, known.get(_key(row), {}), names) for row in rows]
-
-
-def recorded(path: Path, names: Sequence[str]) -> list[Row]:
-    """Rows of a file that have run, with the predictions of then.
-
-    Args:
-        path: of a file that `entry` wrote.
-        names: of further figures of a run.
-    """
-    entries = results.read_rows(path)
+    fresh = {plan_key(row): row for row in drawn}
+    known = {plan_key(row) for row in stored}
     return [
-        _with(
-            Row(
-                drawn=Drawn(
-                    written["name"], written["kind"], json.loads(written["plan"])
-                ),
-                predicted=written["predicted_s"],
-            ),
-            written,
-            names,
-        )
-        for written in entries
-        if "steps_s" in written
+        *(row if row.seen else fresh.get(plan_key(row), row) for row in stored),
+        *(row for key, row in fresh.items() if key not in known),
     ]
 
 
-def _key(row: Row) -> tuple[str, Seconds]:
-    return json.dumps(row.drawn.plan), round(row.predicted, _DIGITS)
+def plan_key(row: Row) -> str:
+    """Identity of a row: its plan, whatever the order of its keys."""
+    return json.dumps(row.drawn.plan, sort_keys=True)
 
 
-def _with(row: Row, values: Mapping[str, Any], names: Sequence[str]) -> Row:
+def stored_rows(path: Path, names: Sequence[str]) -> list[Row]:
+    """All rows of a file, with the predictions that it holds.
+
+    Args:
+        path: of a file that `entry` wrote.
+        names: of further figures of a run.
+
+    Raises:
+        ResultsError: the file or one of its rows cannot be read.
+    """
+    tables, rows = results.read(path), []
+    for number, values in enumerate(tables["row"], start=1):
+        try:
+            rows.append(_stored_row(values, names, results.conditions(tables)))
+        except (KeyError, TypeError, ValueError) as error:
+            problem = f"no key {error}" if isinstance(error, KeyError) else error
+            raise results.ResultsError(f"{path}: row {number}: {problem}") from None
+    return rows
+
+
+def _stored_row(values: Keys, names: Sequence[str], conditions: str) -> Row:
+    row = Row(
+        drawn=Drawn(values["name"], values["kind"], json.loads(values["plan"])),
+        predicted=float(values["predicted_s"]),
+        others={name: values[name] for name in _BASELINES if name in values},
+        stored=values,
+    )
     if "steps_s" not in values:
         return row
     others = {name: values[name] for name in names if name in values}
-    return replace(row, seen=Seen(tuple(values["steps_s"]), others))
+    seen = Seen(tuple(map(float, values["steps_s"])), others)
+    # Rewriting the file renews its header, so the row takes its conditions along.
+    stored = {**values, "conditions": values.get("conditions", conditions)}
+    return replace(row, seen=seen, stored=stored)
+
+
+def recorded(path: Path, names: Sequence[str]) -> list[Row]:
+    """The measured ones of `stored_rows`."""
+    return [row for row in stored_rows(path, names) if row.seen]
 
 
 def contended(rows: Sequence[Row]) -> Mapping[str, Count]:

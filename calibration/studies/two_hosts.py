@@ -29,6 +29,7 @@ from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.timed.running import shape_at
 from rehearsal.calibration.torch_engine.timed.task import common_moment
 from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.graphs.direct import ring
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import BytesPerSecond, Count, Seconds, parse_quantity
@@ -130,7 +131,7 @@ def write(repeats: Count) -> list[dict[str, str]]:
         repeats: of each case [1].
     """
     rows = table(_RATES, repeats)
-    with ROWS.open("w", encoding="utf-8", newline="") as file:
+    with whole_file(ROWS) as new, new.open("w", encoding="utf-8", newline="") as file:
         writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows)

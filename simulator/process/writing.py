@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 from rehearsal.topologies.units import Seconds
@@ -33,7 +34,7 @@ def whole_file(path: Path) -> Iterator[Path]:
     ...     file.write_text("1,2")
     """
     target = Path(os.path.realpath(path))
-    beside = target.with_name(f".{os.getpid()}.{target.name}")
+    beside = target.with_name(f".{os.getpid()}.{path.name}")
     if _is_written_directly(path, target):
         with tempfile.TemporaryDirectory() as folder:
             content = Path(folder, path.name)
@@ -42,7 +43,7 @@ def whole_file(path: Path) -> Iterator[Path]:
         return
     try:
         yield beside
-        with beside.open("rb") as file:
+        with beside.open("r+b") as file:  # Windows syncs only files open for writing
             os.fsync(file.fileno())  # some file systems say only now that they are full
         if target.exists():
             shutil.copymode(target, beside)
@@ -50,6 +51,27 @@ def whole_file(path: Path) -> Iterator[Path]:
     finally:
         with suppress(OSError):
             beside.unlink(missing_ok=True)
+
+
+def write_text(path: str | os.PathLike[str], text: str) -> None:
+    """Replace a file atomically by UTF-8 text."""
+    with whole_file(Path(path)) as file:
+        file.write_text(text, encoding="utf-8")
+
+
+def back_up(path: Path) -> Path | None:
+    """Copy a file to the first free `NAME.1.bak`, `NAME.2.bak`, ... and return that.
+
+    Returns None if there is nothing to lose: no regular file, or an empty one.
+    """
+    is_stream = _OPEN_FILE.fullmatch(os.fspath(path))
+    if is_stream or not path.is_file() or not path.stat().st_size:
+        return None
+    names = (path.with_name(f"{path.name}.{number}.bak") for number in count(1))
+    backup = next(name for name in names if not name.exists())
+    with whole_file(backup) as file:
+        shutil.copyfile(path, file)
+    return backup
 
 
 def _is_written_directly(path: Path, target: Path) -> bool:
@@ -95,10 +117,15 @@ class Draft:
         begin = time.monotonic()
         if self._path is None or begin < self._next:
             return
-        with suppress(OSError), whole_file(self._path) as file:
-            file.write_text(text(), encoding="utf-8")
+        self.save(text())
         end = time.monotonic()
         self._next = end + max(_PAUSE, _SHARE * (end - begin))
+
+    def save(self, text: str) -> None:
+        """Write what is finished now; a failure does not stop the work."""
+        if self._path is not None:
+            with suppress(OSError):
+                write_text(self._path, text)
 
     def place(self, *, is_whole: bool) -> Path:
         """Where content belongs: beside an older file if it is a part, else there."""
@@ -114,8 +141,7 @@ class Draft:
             is_whole: whether that is all.
         """
         place = self.place(is_whole=is_whole)
-        with whole_file(place) as file:
-            file.write_text(text, encoding="utf-8")
+        write_text(place, text)
         if place == self._whole:
             self.drop()
 

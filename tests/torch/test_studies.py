@@ -15,7 +15,14 @@ from timed_plans import needs_emulation
 from rehearsal.calibration.studies import real_plans, results, sending_cost, timed_plans
 from rehearsal.calibration.studies.busy_loops import filled_cores
 from rehearsal.calibration.studies.real_drawing import draw
-from rehearsal.calibration.studies.rows import Drawn, Row, Seen, finished, recorded
+from rehearsal.calibration.studies.rows import (
+    Drawn,
+    Row,
+    Seen,
+    recorded,
+    resumed,
+    stored_rows,
+)
 from rehearsal.topologies.units import parse_quantity
 
 pytestmark = pytest.mark.xdist_group("studies")  # one worker prepares for all
@@ -132,25 +139,11 @@ def test_rows_that_have_run_are_kept(tmp_path, folder, study):
         else timed_plans.report([done, other], 1)
     )
     results.write(path, lines)
-    first, second = finished([ran, other], path, study.FIGURES)
+    first, second = resumed(stored_rows(path, study.FIGURES), [ran, other])
     assert first.seen == done.seen
     assert second.seen is None
     (again,) = recorded(path, study.FIGURES)
     assert (again.drawn, again.seen) == (ran.drawn, done.seen)
-
-
-def test_a_changed_prediction_runs_again(tmp_path):
-    seen = Seen((1.0,), dict.fromkeys(timed_plans.FIGURES, 1.0))
-    done = Row(
-        drawn=Drawn("a", "ring", {}),
-        predicted=1.0,
-        others={"sent_bytes": 1.0},
-        seen=seen,
-    )
-    path = tmp_path / "rows.toml"
-    results.write(path, timed_plans.report([done], 1))
-    moved = Row(drawn=done.drawn, predicted=1.1)
-    assert finished([moved], path, timed_plans.FIGURES)[0].seen is None
 
 
 def test_the_same_seed_draws_the_same_plans():

@@ -1,0 +1,45 @@
+"""Shared entry point of the `python -m rehearsal.calibration...` programs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.process.writing import back_up
+
+_INTERRUPTED = 130  # the shell's exit code for SIGINT
+
+
+def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
+    """Run a command and return its exit code; errors are one message on stderr.
+
+    Args:
+        command: named after its module below `rehearsal.calibration`.
+        arguments: the command line, or None for `sys.argv`.
+    """
+    try:
+        code: int | None = command.main(
+            arguments,
+            prog_name=f"python -m rehearsal.calibration.{command.name}",
+            standalone_mode=False,
+            help_option_names=["-h", "--help"],
+        )
+    except click.ClickException as error:
+        error.show()
+        return error.exit_code
+    except click.Abort:
+        click.echo("interrupted", err=True)
+        return _INTERRUPTED
+    except RehearsalError as error:
+        click.echo(error, err=True)
+        return error.exit_code
+    return code or 0
+
+
+def keep_backup(path: Path) -> None:
+    """Back up a file of measurements that is about to be replaced, and say where."""
+    if backup := back_up(path):
+        click.echo(f"kept the previous {path} as {backup}", err=True)

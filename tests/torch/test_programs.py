@@ -1,0 +1,32 @@
+"""Flags and exit codes of the `python -m rehearsal.calibration...` programs."""
+
+from importlib import import_module
+
+import pytest
+
+pytest.importorskip("torch.distributed")
+
+STUDY = "--seed --plans --repeats --predict --resume --write"
+PROGRAMS = [
+    ("emulation.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
+    ("fitting.kernels", [], "pytorch-p40"),
+    ("fitting.profile", [], "--output --dry-run"),
+    ("gpu_suite", [], "FOLDER --budget --device --grid"),
+    ("machine.study", [], "PROFILE OUT cpu"),
+    *(("studies.__main__", [v], STUDY) for v in ("study", "real", "apart", "all")),
+    *(("studies.__main__", [v], "--repeats") for v in ("links", "orders")),
+    ("studies.__main__", ["curves"], "--seeds --resume"),
+    ("studies.__main__", ["again"], "--file --update"),
+    ("studies.__main__", ["capacity"], ""),
+]
+
+
+@pytest.mark.parametrize(("module", "verb", "flags"), PROGRAMS)
+def test_help_and_usage_errors(module, verb, flags, capsys):
+    main = import_module(f"rehearsal.calibration.{module}").main
+    assert main([*verb, "-h"]) == 0
+    out = capsys.readouterr().out
+    assert f"python -m rehearsal.calibration.{module.removesuffix('.__main__')}" in out
+    assert [flag for flag in flags.split() if flag not in out] == []
+    assert main([*verb, "--no-such-flag"]) == 2
+    assert "--no-such-flag" in capsys.readouterr().err
