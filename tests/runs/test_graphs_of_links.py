@@ -3,9 +3,9 @@
 import pytest
 
 from rehearsal import PlanError
+from rehearsal.simulator.engines.network import shared_routes
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.reporting.notes import topology_notes
-from rehearsal.simulator.prediction.runs import neighbor_links
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.pricing.link_fits import adapter_rate
 
@@ -109,14 +109,22 @@ def test_gossip_along_the_cables_of_a_ring_meets_nobody(run, exchange):
     assert result.run.computing >= (1 - noise) * switch.run.computing
 
 
-def test_neighbours_of_many_and_of_few_groups_share_links_alike(run, monkeypatch):
-    """A table of all ways, and messages one by one, where many cross each cable."""
-    keys = {S + "exchange": "sgp", S + "neighbors": "exponential", **SLOW}
-    keys |= {"model__name": "alexnet", N + "topology": "ring"}
-    few = run("gossip", **keys)
-    monkeypatch.setattr(neighbor_links, "_MOST", 0)
-    many = run("gossip", **keys)
-    assert many.step_time_s == pytest.approx(few.step_time_s, rel=1e-9)
+@pytest.mark.parametrize(
+    ("scheme", "keys"),
+    [
+        ("gossip", {S + "exchange": "sgp", S + "neighbors": "exponential"}),
+        ("elastic-averaging", {S + "centre": "neighbors", S + "neighbors": "random"}),
+        ("asynchronous", {S + "servers": 2}),
+    ],
+)
+def test_both_flow_solvers_give_the_same_step(run, monkeypatch, scheme, keys):
+    # Few steps: free-running workers amplify rounding differences over a long run.
+    monkeypatch.setattr("rehearsal.simulator.prediction.runs.run._STEPS", 50)
+    keys = keys | SLOW | {"model__name": "alexnet", N + "topology": "ring"}
+    by_table = run(scheme, **keys)
+    monkeypatch.setattr(shared_routes, "_LARGEST_TABLE", 0)
+    by_flow = run(scheme, **keys)
+    assert by_flow.step_time_s == pytest.approx(by_table.step_time_s, rel=1e-9)
 
 
 def test_no_note_says_that_the_topology_cannot_matter(run):

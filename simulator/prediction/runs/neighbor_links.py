@@ -6,14 +6,11 @@ from collections.abc import Sequence
 
 import simpy
 
-from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.simulator.engines.network.routed_flows import RoutedFlows
+from rehearsal.simulator.engines.network.shared_routes import shared_routes
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.prediction.runs.node_messages import Messages
 from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.topologies.units import Bytes, Seconds
-
-_MOST = 1 << 22  # groups times links, of which a table fits into memory
 
 
 class NeighborLinks:
@@ -38,22 +35,10 @@ class NeighborLinks:
             messages: of all groups.
             groups: their number [1].
         """
-        self._routes, found = links.routes(messages, groups)
+        routes, found = links.routes(messages, groups)
         self.latencies: Sequence[Seconds] = found
-        is_table = groups * len(links.bandwidth) <= _MOST
-        self._flows: RoutedFlows | FluidNetwork = (
-            RoutedFlows(clock, self._routes, links.bandwidth)
-            if is_table
-            else FluidNetwork(clock, links.bandwidth)
-        )
+        self._routes = shared_routes(clock, routes, links.bandwidth)
 
     def start(self, group: int, size: Bytes) -> simpy.Event:
         """Event that a group has arrived, all of whose messages move alike."""
-        event: simpy.Event
-        if isinstance(self._flows, RoutedFlows):
-            event = self._flows.start(group, size)
-            return event
-        first, last = self._routes.start[group : group + 2]
-        link, share = self._routes.link[first:last], self._routes.share[first:last]
-        event = self._flows.start(link, share * size)
-        return event
+        return self._routes.start(group, size)

@@ -152,7 +152,7 @@ class _Way(NamedTuple):
 class _Carrier(Protocol):
     """What carries messages of some kinds."""
 
-    def start(self, kind: int, size: Bytes) -> Any:
+    def start(self, kind: int, size: Bytes, /) -> Any:
         """An event that triggers when a message of some bytes has arrived."""
 
 
@@ -165,7 +165,7 @@ def _flows(
     if links is None and are_alike:
         flows = EqualFlows(clock, ports(setting))
         return flows, [_Way(_PUSH, _PULL, 0.0)] * count
-    from rehearsal.simulator.engines.network.routed_flows import RoutedFlows  # noqa: PLC0415 - NumPy
+    from rehearsal.simulator.engines.network.shared_routes import shared_routes  # noqa: PLC0415 - NumPy
     from rehearsal.simulator.prediction.runs.node_messages import server_messages  # noqa: PLC0415 - same
     from rehearsal.simulator.prediction.runs.node_ports import NodePorts  # noqa: PLC0415 - same
 
@@ -178,7 +178,7 @@ def _flows(
     between = links or NodePorts(setting.outer.num_nodes, node_rate(setting))
     routes, latencies = between.routes(pushes.and_back(count), 2 * count)
     ways = [_Way(each, count + each, latencies[each]) for each in range(count)]
-    return RoutedFlows(clock, routes, between.bandwidth), ways
+    return shared_routes(clock, routes, between.bandwidth), ways
 
 
 def busy(setting: Setting) -> Count:

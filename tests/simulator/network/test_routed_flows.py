@@ -1,11 +1,11 @@
-"""Flows on known routes, against the network that keeps every flow by itself."""
+"""Both solvers of known routes give the same arrival times."""
 
 import numpy as np
 import pytest
 import simpy
 
+from rehearsal.simulator.engines.network import shared_routes
 from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.routed_flows import RoutedFlows
 from rehearsal.topologies.graphs.families import build
 from rehearsal.topologies.graphs.loads import link_loads
@@ -41,11 +41,11 @@ def ends(network, events):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_messages_arrive_as_on_the_fluid_network(family):
+def test_both_solvers_give_the_same_arrival_times(family, monkeypatch):
     rng = np.random.default_rng(7)
     machine = wiring(family)
     pairs = rng.integers(0, machine.num_endpoints, (12, 2))
-    found = machine.routes(pairs[pairs[:, 0] != pairs[:, 1]])
+    found = machine.routes(np.vstack([pairs, [[0, 0]]]))  # the last has no link
     number = len(found.latency)
     routes = Flows(found.start, found.link, found.fraction, np.ones(number))
     events = [
@@ -53,20 +53,16 @@ def test_messages_arrive_as_on_the_fluid_network(family):
         for _ in range(80)
     ]
 
-    def fluid(clock):
-        network = FluidNetwork(clock, machine.bandwidth)
+    solvers = []
 
-        def send(route, size):
-            link, share = found.of(route)
-            # Its share on the busiest link weighs a job; here all flows weigh the same.
-            return network.start(link, share * size, weight=share.max())
+    def network(clock):
+        solvers.append(shared_routes.shared_routes(clock, routes, machine.bandwidth))
+        return solvers[-1].start
 
-        return send
-
-    def routed(clock):
-        return RoutedFlows(clock, routes, machine.bandwidth).start
-
-    assert ends(routed, events) == pytest.approx(ends(fluid, events))
+    by_table = ends(network, events)
+    monkeypatch.setattr(shared_routes, "_LARGEST_TABLE", 0)
+    assert ends(network, events) == pytest.approx(by_table, rel=1e-9)
+    assert [isinstance(each, RoutedFlows) for each in solvers] == [True, False]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
