@@ -48,6 +48,8 @@ def layer_tensors(layer: Layer) -> tuple[Tensor, ...]:
 
 def tensors(operator: Operator) -> tuple[Tensor, ...]:
     """Tensors that an operator owns; their sizes add to its parameters."""
+    if not operator.parameters:  # frozen, or its weights are another operator's
+        return ()
     match operator:
         case Linear():
             return _linear(operator)
@@ -95,8 +97,6 @@ def _lstm(operator: Lstm) -> tuple[Tensor, ...]:
 
 def _elementwise(operator: Elementwise) -> tuple[Tensor, ...]:
     """Gain and bias, or the gain alone, where the operator has parameters."""
-    if not operator.parameters:
-        return ()
     match operator.function:
         case Normalisation(kind="rms", width=width):
             return (Tensor("weight", (width,)),)

@@ -94,6 +94,7 @@ class Message:
             pull, twice the rank whose parameters they are.
         time: as measured on the machine, if it is not to be priced [s].
         sends: of a neighbour-exchange, all at once.
+        is_compressed: whether it carries compressed gradients.
     """
 
     name: str
@@ -103,6 +104,7 @@ class Message:
     pair: tuple[int, int] = (0, 1)
     time: Seconds | None = None
     sends: tuple[Transfer, ...] = ()
+    is_compressed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -317,3 +317,71 @@ def test_a_run_of_one_bit_adam_with_its_warm_up_sends_a_fifth():
     whole = 2 * plain["all-reduce"][0]  # there and back
     signs = sum(size for size, _ in small.values())
     assert whole / (0.15 * whole + 0.85 * signs) == pytest.approx(4.9, rel=0.02)
+
+
+@pytest.mark.parametrize("between_nodes", [False, True])
+def test_every_bucket_pays_the_latency_of_its_whole_exchange(between_nodes):
+    """A ring all-gather over p nodes takes p - 1 latencies, an all-to-all one."""
+    nodes, latency = 8, 5e-3
+    keys = {"overlap": True, "algorithm": "ring"}
+    given_plan = replicas(nodes, "one-bit", **keys)
+    if between_nodes:
+        given_plan = of_nodes(nodes, 2, "one-bit", **keys)
+    given_plan = given_plan.replace(
+        {"model": {"name": "bert-base"}, "cluster.network.latency": f"{latency} s"}
+    )
+    result = simulate(given_plan)
+    rows = [row for row in result.messages[0] if row.kind.axis != "shard"]
+    buckets, gathers = (
+        sum(row.count for row in rows if row.kind.op == op)
+        for op in ("all-to-all", "all-gather")
+    )
+    assert gathers == buckets > 10
+    assert result.step_time_s > buckets * nodes * latency
+
+
+def with_lora(compression, changes=None, **keys):
+    """GPT-2 with adapters of rank 16, on four nodes."""
+    lora = {"model": {"name": "gpt2", "adapter_rank": 16, "vocabulary": 50304}}
+    return replicas(4, compression, **keys).replace(lora | (changes or {}))
+
+
+def test_power_sgd_factors_only_the_lora_matrices():
+    """Rank 1 sends n + 16 and 16 + m numbers for an adapted n x m matrix."""
+    width, blocks = 768, 12
+    sides = (1 + 3) + (1 + 1) + (1 + 4) + (4 + 1)
+    numbers = blocks * (sides * width + 4 * 2 * 16)
+    assert sent(with_lora("power-sgd")) == {"all-reduce": (4 * numbers, 2)}
+
+
+@pytest.mark.parametrize("compression", [*METHODS, "bf16"])
+@pytest.mark.parametrize("split", ["data", "tensor", "pipeline"])
+def test_lora_works_with_every_compression(compression, split):
+    changes = {f"parallelism.{split}": 2, "parallelism.data": 2}
+    changes = {} if split == "data" else changes
+    whole, small = (
+        simulate(with_lora(each, changes, overlap=True)).ledger
+        for each in (None, compression)
+    )
+    before, after = (
+        sum(row.bytes for row in rows if row.axis == "data") for rows in (whole, small)
+    )
+    assert 0 < after < before
+
+
+@pytest.mark.parametrize(("latency", "epoch"), [(1, 82), (3, 161), (5, 220)])
+def test_one_bit_gradients_slow_down_with_latency_as_under_bagua(latency, epoch):
+    """BaguaSys/tutorials at 45b5c9f2: seconds for 115 steps of BERT-Large with QAdam.
+
+    A regression test: these rows showed that buckets exchange one by one.
+    """
+    changes = {
+        "model": {"name": "bert-large"},
+        "batch": {"global": 768, "micro": 6},
+        "device_step": {"time": "521.7 ms"},
+        "cluster.network.link": "ethernet-100",
+        "cluster.network.latency": f"{latency} ms",
+    }
+    given_plan = of_nodes(16, 8, "one-bit", overlap=True, algorithm="ring")
+    step = simulate(given_plan.replace(changes), engine="analytical").step_time_s
+    assert 115 * step == pytest.approx(epoch, rel=0.3)

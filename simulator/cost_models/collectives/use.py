@@ -53,5 +53,7 @@ def algorithm_for(message: Message, sums: str) -> str | None:
         return "tree"
     if message.pattern == "all-to-all":
         return "direct"
+    if message.is_compressed and sums == "ring":
+        return sums  # an all-gather that replaces the all-reduce follows the plan too
     is_sum = message.axis == "data" and message.pattern == "all-reduce"
     return sums if is_sum else None

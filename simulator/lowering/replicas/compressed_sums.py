@@ -2,9 +2,10 @@
 
 They hold everything, or each tensor's state is its owner's (`StateOwners`).
 
-What is sent first goes bucket by bucket while the backward pass goes on, its kernels
-between those of the pass. All else follows the pass, since its kernels would take the
-device from it. PowerSGD multiplies all matrices after the pass: what it sends is small.
+With overlap, every bucket runs its whole exchange during the backward pass, as DDP's
+communication hooks and Bagua do, so each bucket pays the latency of every collective.
+Decompression follows the pass. PowerSGD multiplies all matrices after the pass: what it
+sends is small.
 
 Where only nodes exchange compressed gradients, the sum in a node and the first message
 between them are one: a device compresses its small part of a bucket beside the pass.
@@ -75,7 +76,7 @@ class CompressedSums(AllReduce):
 
     @property
     def is_bucketed(self) -> bool:
-        """Whether the first messages go during the backward pass."""
+        """Whether the collectives run during the backward pass."""
         sync = self.plan.synchronization
         return sync.overlap and sync.compression != "power-sgd"
 
@@ -85,8 +86,7 @@ class CompressedSums(AllReduce):
         whole = WholePasses.of(step, rank, self if self.is_bucketed else None)
         exchange = self._rounds(self._all(stages_of(step.stages, rank)))
         if self.is_bucketed:
-            of_buckets = 1 if summing_first(self.plan) == 1 else 2
-            exchange = (Round(()), *exchange[of_buckets:])
+            exchange = (Round(()), exchange[-1])
         return CompressedPasses(whole, exchange)
 
     @override
@@ -96,11 +96,10 @@ class CompressedSums(AllReduce):
 
     @override
     def bucket_messages(self, bucket: Bucket) -> tuple[Item, ...]:
-        """First messages of a bucket, and what compresses it between them."""
-        first, second, *_ = self._of_bucket(bucket)
-        if summing_first(self.plan) == 1:
-            return first.messages
-        return *first.messages, *second.works, *second.messages
+        """Collectives of a bucket, and the kernels between them."""
+        first, *later, _ = self._of_bucket(bucket)
+        rest = (item for each in later for item in (*each.works, *each.messages))
+        return *first.messages, *rest
 
     @override
     def late_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[Item, ...]:

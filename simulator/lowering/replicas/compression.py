@@ -254,7 +254,7 @@ _PROJECTED = 4  # kernels: products, their sums, products with these, a differen
 
 
 def _message(name: str, pattern: Pattern, size: Bytes) -> Message:
-    return Message(name, pattern, "data", size)
+    return Message(name, pattern, "data", size, is_compressed=True)
 
 
 def received_bytes(exchange: Iterable[Round]) -> Bytes:
