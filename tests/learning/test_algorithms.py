@@ -125,3 +125,15 @@ def test_gossip_beside_a_step_adds_the_gradient_of_what_was_sent(begun):
         if event.what == "mix":
             mixed.setdefault(event.worker, gossip.held[event.worker][0])
     assert [mixed[worker] for worker in range(4)] == pytest.approx([1.5, 0.0, 0.5, 1.0])
+
+
+def test_ad_psgd_keeps_updates_made_during_an_exchange(begun):
+    beside, _ = begun("gossip", exchange="ad-psgd")
+    first, second = beside.models[:2]
+    second.parameters = second.parameters + 2.0
+    for number in (0, 1):
+        beside.happen(Happening(0.0, "show", number, 0))
+    first.parameters = first.parameters + 10.0
+    beside.happen(Happening(1.0, "swap", 1, 0, other=0))
+    assert first.parameters == pytest.approx(12.0)
+    assert second.parameters == pytest.approx(2.0)

@@ -148,3 +148,13 @@ def test_a_complete_graph_costs_a_message_to_each_other_worker(run):
     size = 4 * result.job.model.parameters
     pace = result.run.paces[0]
     assert pace.sent / pace.steps == pytest.approx(7 * size)
+
+
+@pytest.mark.parametrize("bandwidth", [1e5, 1e7, 1e8])
+def test_ad_psgd_never_waits_for_an_exchange(run, bandwidth):
+    """One exchange takes from about one step to more than the whole run."""
+    keys = {S + "exchange": "ad-psgd", S + "bandwidth": f"{bandwidth} B/s"}
+    result = run("gossip", **keys)
+    assert result.step_time_s == pytest.approx(result.run.step_time_s)
+    rates = [pace.sent for pace in result.run.paces]
+    assert bandwidth / 2 < max(rates) <= bandwidth

@@ -2,13 +2,13 @@
 
 Beside its steps, a worker with an odd number asks one neighbour after the other for its
 parameters, gives its own, and both go on from the mean. Those with even numbers answer,
-so that nobody waits in a circle.
+so that nobody waits in a circle. Exchanges work on copies, so no step waits for one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import product
 from random import Random
@@ -53,13 +53,12 @@ class Beside:
         self._parameters = parameters
         self._begun = read(parameters).cpu()
         self._model = self._begun  # replaced as a whole, under the lock
-        self._free = Lock()
+        self._changing = Lock()
+        self._free = Lock()  # one exchange at a time
         self._is_over = Event()
         count = groups.size("data")
         lines = list(_lines(keys, groups, count, seed))
-        self._pool = ThreadPoolExecutor(1 + max(len(lines), 1))
-        self._applied: Future[None] = Future()
-        self._applied.set_result(None)
+        self._pool = ThreadPoolExecutor(max(len(lines), 1))
         if groups.rank % 2:
             rng = Random(f"{seed} {groups.rank}")  # noqa: S311 - no secret
             self._exchanges = [self._pool.submit(self._ask, lines, rng)]
@@ -70,14 +69,12 @@ class Beside:
         """Hand over what a step has changed, and go on from what is there."""
         del steps
         change = read(self._parameters).cpu() - self._begun
-        self._applied.result()
-        self._applied = self._pool.submit(self._apply, change)
+        self._apply(change)
         self._begun = self._model
         write(self._parameters, self._begun)
 
     def close(self) -> None:
         """Ask nobody more; answer until nobody else asks."""
-        self._applied.result()
         self._is_over.set()
         for each in self._exchanges:
             each.result()
@@ -85,22 +82,16 @@ class Beside:
         write(self._parameters, self._model)
 
     def _apply(self, change: torch.Tensor) -> None:
-        with self._free:
+        with self._changing:
             self._model = self._model + change
-
-    def _in_turn(self) -> Lock:
-        """The lock, after a step that waits for it: else exchanges would keep it."""
-        self._applied.result()
-        return self._free
 
     def _ask(self, lines: Sequence[Line], rng: Random) -> None:
         """Exchange with one neighbour after the other."""
         left = list(lines)
         while left and not self._is_over.is_set():
             line = rng.choice(left)
-            with self._in_turn(), _forgotten(line, left):
+            with self._free, _forgotten(line, left):
                 line.say(1)
-                self._give(line)
                 self._mix(line)
         for line in lines:
             with _forgotten(line, left):
@@ -113,21 +104,24 @@ class Beside:
             with _forgotten(line, left):
                 if not line.hear(1)[0]:
                     return
-                with self._in_turn():
+                with self._free:
                     self._mix(line, is_asked=True)
 
     def _mix(self, line: Line, *, is_asked: bool = False) -> None:
-        """Go on from the mean with a neighbour's parameters."""
-        theirs = torch.empty_like(self._model)
+        """Move towards the mean with a neighbour, keeping steps made meanwhile."""
+        mine = self._model
+        theirs = torch.empty_like(mine)
+        if not is_asked:
+            self._give(line, mine)
         dist.recv(theirs, line.peer, group=line.numbers)
         if is_asked:
-            self._give(line)
-        self._model = (self._model + theirs) / 2
+            self._give(line, mine)
+        self._apply((theirs - mine) / 2)
 
-    def _give(self, line: Line) -> None:
-        dist.send(self._model, line.peer, group=line.numbers)
+    def _give(self, line: Line, model: torch.Tensor) -> None:
+        dist.send(model, line.peer, group=line.numbers)
         if self.recorder is not None:
-            self.recorder.count("send", "data", 1, self._model.nbytes)
+            self.recorder.count("send", "data", 1, model.nbytes)
 
 
 @contextmanager

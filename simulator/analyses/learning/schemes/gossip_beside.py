@@ -2,7 +2,8 @@
 
     pull:  a worker begins a gradient with x as it is
     add:   x = x - optimizer(the oldest gradient that is ready)
-    swap:  x of two workers = their mean
+    show:  c = x, the copy that a worker sends
+    swap:  x of two workers += the mean of their copies - its own copy
 
 Source: Lian et al., arXiv:1710.06952.
 """
@@ -23,6 +24,7 @@ class GossipBeside:
         """Begin with equal parameters everywhere."""
         self.models = [Model(task, worker) for worker in task.workers]
         self._gradients: list[deque[Floats]] = [deque() for _ in task.workers]
+        self._copies: dict[int, Floats] = {}
         self._added = 0
 
     @property
@@ -43,8 +45,11 @@ class GossipBeside:
         elif event.what == "add":
             model.step(gradients.popleft())
             self._added += 1
+        elif event.what == "show":
+            self._copies[event.worker] = model.parameters.copy()
         elif event.what == "swap":
-            pair = [model, self.models[event.other]]
-            mean = mean_model(pair)
-            for each in pair:
-                each.parameters = mean
+            other = self.models[event.other]
+            mine = self._copies.pop(event.worker, model.parameters)
+            theirs = self._copies.pop(event.other, other.parameters)
+            model.parameters = model.parameters + (theirs - mine) / 2
+            other.parameters = other.parameters + (mine - theirs) / 2

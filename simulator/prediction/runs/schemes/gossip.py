@@ -3,10 +3,12 @@
     d-psgd:  step; send x to all neighbours, receive theirs, x = mean of these
     sgp:     step; send half of x to one, add what another has sent
              with prefetch, both begin with the step: the gradient is added at its end
-    ad-psgd: beside the steps, again and again: x = mean with one neighbour's
+    ad-psgd: beside the steps, again and again: swap copies c of x with one neighbour,
+             then x += (theirs - c) / 2, which keeps the updates made meanwhile
 
 Source: Lian et al., arXiv:1705.09056 and arXiv:1710.06952; Assran et al.,
-arXiv:1811.10792, and its authors' code.
+arXiv:1811.10792, and its authors' code; BaguaSys/bagua, `async_model_average`, for
+averaging copies while training goes on.
 
 On a graph of links all that a worker receives in an exchange moves alike, on the ways
 between its node and its neighbours'.
@@ -60,7 +62,8 @@ class Gossip:
         self._is_early = setting.keys.prefetch > 0
         self._graph = gossip_graph(setting)
         self.steps_per_update = 1.0
-        self.device_bytes: Bytes = setting.parameter_bytes * setting.share
+        copies = 2 if self._kind == "ad-psgd" else 1  # received, and the one being sent
+        self.device_bytes: Bytes = copies * setting.parameter_bytes * setting.share
 
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
@@ -232,17 +235,18 @@ class Beside:
     """Exchanges that go on beside the steps.
 
     Workers with odd numbers ask neighbours with even ones, which answer one after the
-    other, so that nobody waits in a circle.
+    other, so that nobody waits in a circle. Steps never wait for an exchange.
 
     Fields:
-        models: one lock each, since a model is in one exchange or update at a time.
         versions: updates that each model has seen, of its own and by exchanges [1].
     """
 
     def __init__(self, run: Run, setting: Setting, graph: Graph) -> None:
         """Begin all exchanges."""
         clock = run.clock
-        self.models = [simpy.Resource(clock) for _ in graph]
+        self._busy = [simpy.Resource(clock) for _ in graph]  # one exchange at a time
+        self._counted: dict[int, Seconds] = {}  # until when bytes in flight are counted
+        self._left: dict[int, Bytes] = {}  # of them, not counted yet
         self.versions = [0] * len(graph)
         self._clock, self._setting, self._run = clock, setting, run
         self._mean = setting.passes_time(_MEAN)
@@ -279,35 +283,42 @@ class Beside:
     def _exchange(self, number: int, others: list[int], rng: Random) -> Process:
         while True:
             other = rng.choice(others)
-            with self.models[number].request() as mine:
+            pair = number, other
+            with self._busy[number].request() as mine:
                 yield mine
-                with self.models[other].request() as theirs:
+                with self._busy[other].request() as theirs:
                     yield theirs
-                    yield from self._swap((number, other))
+                    for one in pair:
+                        self._run.note("show", one)
+                        self._counted[one] = self._clock.now
+                        self._left[one] = self._setting.parameter_bytes
+                    yield from self._swap(pair)
                     self._run.note("swap", number, other=other)
-            for one in (number, other):
+            for one in pair:
                 self.versions[one] += 1
-                self._workers[one].exchanged(self._setting.parameter_bytes)
+                self._workers[one].exchanged(self._left.pop(one))
 
-    def apply(self, worker: Worker, read: int) -> Process:
-        """Apply a gradient as soon as no exchange has the model."""
-        with self.models[worker.number].request() as mine:
-            yield mine
-            worker.applied(self.versions[worker.number] - read)
-            self._run.note("add", worker.number)
-            self.versions[worker.number] += 1
+    def count_in_flight(self, worker: Worker) -> None:
+        """Count the bytes that have moved so far: an exchange may outlast the run."""
+        number, now = worker.number, self._clock.now
+        if number not in self._left or not self._time:
+            return
+        part = (now - self._counted[number]) / self._time
+        moved = min(part * self._setting.parameter_bytes, self._left[number])
+        self._counted[number] = now
+        self._left[number] -= moved
+        worker.exchanged(moved)
 
 
 def _step_beside(run: Run, beside: Beside, worker: Worker) -> Process:
-    """A worker's steps, each of which waits until the gradient before is applied."""
-    applied = run.clock.event()
-    applied.succeed()
+    """A worker's steps, each of which updates its parameters at once."""
+    number = worker.number
     while True:
+        beside.count_in_flight(worker)
         run.lap(worker)
-        read = beside.versions[worker.number]
-        run.note("pull", worker.number)
+        read = beside.versions[number]
+        run.note("pull", number)
         yield worker.compute()
-        since = run.clock.now
-        yield applied
-        worker.waited(since)
-        applied = run.clock.process(beside.apply(worker, read))
+        worker.applied(beside.versions[number] - read)
+        run.note("add", number)
+        beside.versions[number] += 1
