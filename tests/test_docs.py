@@ -165,8 +165,5 @@ def test_headline_errors_are_those_of_the_measurements():
         half, worst = ceil(median(errors)), ceil(max(errors))
         assert f"| {len(errors)} | at most {half} % | {worst} % |" in page, title
     every = [mean for errors in means.values() for mean in errors]
-    blind = means["Blind"]
     readme = (ROOT / "README.md").read_text("utf-8")
-    assert f"On {len(every)} published tables" in readme
-    assert f"at most {ceil(median(every))} % on half of them" in readme
-    assert f"at most {ceil(median(blind))} % on half of the {len(blind)} that" in readme
+    assert f"is {ceil(median(every))} % on the {len(every)} published tables" in readme

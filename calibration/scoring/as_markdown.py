@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 _INTRODUCTION = """\
 # Published measurements
 
-`simulate score --markdown` writes this page.
+`simulate score --markdown` writes this page. The errors are those of today's model,
+after tuning; [accuracy](accuracy.md#first-try) has the first-try figure.
 
 * An error is predicted / measured - 1, by the {engine} engine. Median, mean and p90 \
 (nine in ten are smaller) are of its size, the bias is its signed mean.
@@ -33,17 +34,17 @@ rows; the file itself says what its source leaves open, and which rows are left 
 """
 _SECTIONS = {
     "nothing": (
-        "Blind: plans written before the first prediction",
+        "Plans written before the first score",
         """\
 Plans were corrected afterwards only by what the sources say. Some rows were left out \
 after a first score, for reasons that their files tell.""",
     ),
     "settings": (
-        "Partly blind: settings seen beside errors",
+        "Settings chosen with the errors visible",
         "The form of the model was not chosen on these.",
     ),
     "form": (
-        "Not blind: the form of the model was chosen with these in sight",
+        "Model structure chosen on these tables",
         "Rows that constants were fitted on are left out of the errors all the same.",
     ),
     "": ("Not said what was seen", "Their files lack `seen` in `[meta]`."),
@@ -61,7 +62,7 @@ _ERRORS = ("rows", "median", "mean", "p90", "worst", "bias")
 
 
 def report_markdown(report: ScoreReport) -> str:
-    """Page with a table for each degree of blindness, then what files add to it."""
+    """Page with a table for each kind of tuning, then what files add to it."""
     parts = [_INTRODUCTION.format(engine=report.engine)]
     for seen, (title, remark) in _SECTIONS.items():
         rows = [_cells(score) for score in report.files if _section_of(score) == seen]
