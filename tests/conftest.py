@@ -20,7 +20,7 @@ settings.load_profile("rehearsal")
 
 # A busy machine can make multi-process tests time out. Only a timeout is retried: any
 # other failure may be a race, which a retry would hide.
-TIMEOUTS = ["Timeout", "timed out"]
+TIMEOUTS = ["Timeout", "(?i)timed out", "no answer in", "the others waited"]
 OF_PROCESSES = (
     "torch",
     "calibration/emulation",

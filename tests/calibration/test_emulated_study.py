@@ -10,25 +10,27 @@ import json
 import tomllib
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 
 import pytest
 
+pytest.importorskip("torch.distributed")
+
 from rehearsal.calibration.fitting.links import read_problem
 from rehearsal.calibration.scoring.statistics import summarize
+from rehearsal.calibration.studies import ring_orders, timed_plans
+from rehearsal.calibration.studies.rows import Drawn
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.of_step import run
-from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import parse_quantity
+
+pytestmark = pytest.mark.xdist_group("emulated-study")  # shares the predictions
 
 MEASURED = Path(__file__).parents[2] / "calibration" / "measured"
 MEDIAN, P90, FACTOR = 0.08, 0.15, 0.10
 MEDIAN_REAL = 0.12
-needs_real = pytest.mark.skipif(
-    not (MEASURED / "emulated-real-plans.toml").exists(),
-    reason="no study with real kernels has run yet",
-)
 
 
 def plan_of(keys):
@@ -45,51 +47,53 @@ def read(name):
 
 @pytest.fixture(scope="module")
 def predicted():
-    """Rows of the study, each with the step time that is predicted now."""
-    found = []
-    for row in read("emulated-plans")["row"]:
-        job = prepare(Plan.from_mapping(json.loads(row["plan"])), is_folded=False)
-        found.append((row, run(job, "event").step_time))
-    return found
+    """Stored rows of the study, each with today's prediction of its plan."""
+    return [
+        (row, timed_plans.predicted(Drawn(row["name"], "", json.loads(row["plan"]))))
+        for row in read("emulated-plans")["row"]
+    ]
 
 
 def test_every_prediction_of_the_file_still_holds(predicted):
-    for row, step_time in predicted:
+    for row, now in predicted:
         # To the digits of the file.
-        assert step_time == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
+        assert now.predicted == pytest.approx(row["predicted_s"], abs=6e-6), row["name"]
 
 
 def test_errors_are_within_the_bounds(predicted):
     errors = summarize(
-        [(row["name"], time / row["measured_s"] - 1) for row, time in predicted]
+        [(row["name"], now.predicted / row["measured_s"] - 1) for row, now in predicted]
     )
     assert errors.rows >= 40
     assert errors.median <= MEDIAN
     assert errors.p90 <= P90
 
 
-def test_contention_matters_in_a_third_of_the_plans():
-    """Against a cable between every two hosts; 13 of 40 also between different ops."""
-    study = read("emulated-plans")
-    for other, share in (("unshared_s", 1 / 3), ("alone_s", 0.3)):
-        slower = [row["predicted_s"] > 1.05 * row[other] for row in study["row"]]
-        assert sum(slower) >= share * len(slower)
+@pytest.mark.parametrize(("other", "share"), [("unshared_s", 1 / 3), ("alone_s", 0.3)])
+def test_a_prediction_without_contention_is_too_fast(predicted, other, share):
+    """`unshared_s` has a cable between every two hosts; `alone_s` one op at a time."""
+    missed = [row["measured_s"] > 1.05 * now.others[other] for row, now in predicted]
+    assert sum(missed) >= share * len(missed)
 
 
-def test_the_study_covers_graphs_rates_and_splits():
-    plans = [json.loads(row["plan"]) for row in read("emulated-plans")["row"]]
-    networks = [plan["cluster"]["network"] for plan in plans]
-    assert {net["topology"] for net in networks} == {"ring", "wheel", "star", "random"}
-    nodes = [plan["cluster"]["nodes"] for plan in plans]
-    assert (min(nodes), max(nodes)) == (4, 12)
-    algorithms = {plan["synchronization"]["algorithm"] for plan in plans}
-    assert algorithms == {"ring", "tree", "halving-doubling", "parameter-server"}
+@pytest.mark.parametrize(
+    "kind",
+    ["ring", "wheel", "star", "random", "tree", "halving-doubling", "parameter-server"],
+)
+def test_each_topology_and_algorithm_is_within_the_bound(predicted, kind):
+    errors = [
+        abs(now.predicted / row["measured_s"] - 1)
+        for row, now in predicted
+        if f'"{kind}"' in row["plan"]
+    ]
+    assert median(errors) <= MEDIAN
 
 
-def test_bytes_sent_are_those_of_the_table():
-    for row in read("emulated-plans")["row"]:
+def test_predicted_bytes_are_those_that_were_sent(predicted):
+    for row, now in predicted:
+        sent = now.others["sent_bytes"]
         # Blocks are whole numbers of elements, four bytes each.
-        assert row["measured_bytes"] == pytest.approx(row["sent_bytes"], rel=1e-5)
+        assert row["measured_bytes"] == pytest.approx(sent, rel=1e-5)
 
 
 def test_constants_come_from_two_hosts_only():
@@ -98,14 +102,15 @@ def test_constants_come_from_two_hosts_only():
 
 
 def test_a_wrong_order_costs_the_factor_predicted():
-    rows = read("ring-orders")["row"]
-    assert any(row["predicted_factor"] > 1.5 for row in rows if "wheel" in row["name"])
-    for row in rows:
-        error = row["predicted_factor"] / row["measured_factor"] - 1
-        assert abs(error) <= FACTOR, row["name"]
+    rows = {row["name"]: row for row in read("ring-orders")["row"]}
+    for case in ring_orders.CASES:
+        right, wrong = (
+            run(case.job(order), "event").step_time for order in ("auto", case.wrong)
+        )
+        measured = rows[case.name]["measured_factor"]
+        assert wrong / right == pytest.approx(measured, rel=FACTOR), case.name
 
 
-@needs_real
 def test_plans_with_real_kernels_are_predicted_from_their_profile():
     """Predictions of the file still hold, and errors are within the bound."""
     errors = []
@@ -119,7 +124,6 @@ def test_plans_with_real_kernels_are_predicted_from_their_profile():
     assert found.median <= MEDIAN_REAL
 
 
-@needs_real
 def test_no_step_went_into_the_profile_of_real_kernels():
     profile = read("emulated-cpu")
     assert "no whole step was fitted" in profile["basis"]

@@ -11,8 +11,8 @@ from rehearsal.simulator.primitives.schedules.automatic import (
     automatic,
     longest_row,
 )
-from rehearsal.simulator.primitives.schedules.checking import check
 from rehearsal.simulator.primitives.schedules.table import schedule
+from tests.oracles.schedule_checks import check
 from tests.oracles.schedules import workload
 
 # Table 6 (ms) and the bubbles of table 5, which its authors computed from it; what a

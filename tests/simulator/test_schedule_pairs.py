@@ -8,10 +8,10 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.primitives.schedules.checking import check, in_flight
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES, Shape
 from tests.laws.small_plans import plan
 from tests.oracles.reference import simulate
+from tests.oracles.schedule_checks import check, in_flight
 from tests.oracles.schedules import workload
 
 PAIRED = [name for name, design in SCHEDULES.items() if design.pairs]

@@ -8,9 +8,9 @@ from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.schedules.checking import check, in_flight
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES, Shape, schedule
 from tests.oracles.reference import simulate
+from tests.oracles.schedule_checks import check, in_flight
 from tests.oracles.schedule_text import read, written
 from tests.oracles.schedules import bubble, depth, workload
 

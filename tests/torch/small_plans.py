@@ -7,11 +7,11 @@ from functools import partial
 from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes
 from rehearsal.calibration.torch_engine.processes.slots import slots
 from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.reference import reference
 from rehearsal.calibration.torch_engine.task import assign
 from rehearsal.calibration.torch_engine.training import train
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.step.job import prepare
+from tests.oracles.single_process import reference
 
 TRAINING = """
 [training]

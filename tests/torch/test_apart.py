@@ -48,16 +48,16 @@ from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa
 from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # noqa: E402
     num_processes,
 )
-from rehearsal.calibration.torch_engine.reference import (  # noqa: E402
-    deviation,
-    named_values,
-)
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.runs.exchanged import period_of  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from tests.oracles.single_process import (  # noqa: E402
+    deviation,
+    named_values,
+)
 
 ROUNDING = 5e-6
 WARM_UP = 2  # steps at least, in which torch settles its buckets

@@ -38,11 +38,11 @@ from rehearsal.calibration.torch_engine.processes.slots import (  # noqa: E402
     slots,
 )
 from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.running import Options, run  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
 from rehearsal.calibration.torch_engine.text import report  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 ROUNDING = 5e-6
 KEYS = {"synchronization__scheme": "backup-workers", "training__optimizer": "sgd"}

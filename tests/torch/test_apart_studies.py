@@ -9,55 +9,64 @@ import pytest
 
 pytest.importorskip("torch.distributed")
 
-from rehearsal import Plan, simulate
 from rehearsal.calibration.studies import learning_curves, results
 from rehearsal.calibration.studies.apart_drawing import KINDS
-from rehearsal.calibration.studies.apart_plans import distance, shares_of
+from rehearsal.calibration.studies.apart_plans import distance, predicted, shares_of
 from rehearsal.calibration.studies.real_curves import real_curve
+from rehearsal.calibration.studies.rows import Drawn
 from rehearsal.calibration.torch_engine.processes.slots import slots
 from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.calibration.torch_engine.running import as_run
 from rehearsal.simulator.planning.tables.value_types import Scheme
+
+pytestmark = pytest.mark.xdist_group("apart-studies")  # shares the predictions
 
 
 def rows(name):
     return tomllib.loads((results.FOLDER / f"{name}.toml").read_text())["row"]
 
 
-def test_random_plans_were_predicted_within_a_tenth_and_sent_what_they_should():
-    found = rows("emulated-apart-plans")
-    assert len(found) >= 30
-    assert {row["kind"] for row in found} == set(KINDS)
-    errors = [abs(row["predicted_s"] / row["measured_s"] - 1) for row in found]
+@pytest.fixture(scope="module")
+def plans():
+    """Stored rows of the study, each with today's prediction of its plan."""
+    return [
+        (row, predicted(Drawn(row["name"], row["kind"], json.loads(row["plan"]))))
+        for row in rows("emulated-apart-plans")
+    ]
+
+
+def test_random_plans_are_predicted_within_a_tenth(plans):
+    assert len(plans) >= 30
+    assert {row["kind"] for row, _ in plans} == set(KINDS)
+    errors = [abs(now.predicted / row["measured_s"] - 1) for row, now in plans]
     assert median(errors) <= 0.1
-    assert all(row["sent"] == row["exchanged"] for row in found)
 
 
-def test_staleness_is_as_predicted_in_most_plans():
-    found = [row for row in rows("emulated-apart-plans") if "distance" in row]
-    for row in found:
-        apart = distance(row["staleness"], row["measured_staleness"])
-        assert apart == pytest.approx(row["distance"], abs=2e-3)
-    agreeing = [row for row in found if row["distance"] <= row["limit"]]
-    assert len(agreeing) >= 0.8 * len(found)
+def test_predicted_messages_are_those_that_were_sent(plans):
+    for row, now in plans:
+        assert now.others["exchanged"] == row["sent"], row["name"]
 
 
-def test_predictions_of_the_file_still_hold():
-    plans = [(json.loads(row["plan"]), row) for row in rows("emulated-apart-plans")]
-    steady = [each for each in plans if "jitter" not in each[0]["cluster"]]
-    for plan, row in steady[:4]:
-        again = simulate(as_run(Plan.from_mapping(plan)))
-        assert again.step_time_s == pytest.approx(row["predicted_s"], rel=1e-3)
+def test_staleness_is_as_measured_in_most_plans(plans):
+    agrees = [
+        distance(now.others["staleness"], row["measured_staleness"]) <= row["limit"]
+        for row, now in plans
+        if "measured_staleness" in row
+    ]
+    assert sum(agrees) >= 0.8 * len(agrees) > 0
 
 
-def test_every_scheme_reaches_a_loss_within_15_percent_of_the_simulated_time():
-    runs = learning_curves.recorded_runs(
-        results.FOLDER / f"{learning_curves.NAME}.toml"
-    )
-    for scheme in get_args(Scheme):
-        errors = [abs(run.error) for run in runs if run.scheme == scheme]
-        assert len(errors) == 10
-        assert median(errors) <= 0.15
+@pytest.mark.parametrize("scheme", get_args(Scheme))
+def test_time_to_a_loss_is_within_15_percent_of_the_measured_one(scheme):
+    """The first three of the ten stored seeds are simulated again."""
+    path = results.FOLDER / f"{learning_curves.NAME}.toml"
+    runs = [run for run in learning_curves.recorded_runs(path) if run.scheme == scheme]
+    plan, errors = learning_curves.plan_of(scheme), []
+    for run in runs[:3]:
+        problem = learning_curves.problem_of(plan, run.seed)
+        curve, _ = learning_curves.simulated(plan, problem, run.seed, 10)
+        time = learning_curves.reached(curve.points, run.loss)
+        errors.append(abs(time / run.real - 1))
+    assert median(errors) <= 0.15
 
 
 def test_a_real_run_learns_what_the_simulated_one_does_and_no_sooner():

@@ -12,11 +12,11 @@ from test_verbs import called  # noqa: E402
 
 from rehearsal.calibration.torch_engine.batches import whole_batch  # noqa: E402
 from rehearsal.calibration.torch_engine.data.choosing import samples_of  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation, reference  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, num_steps  # noqa: E402
 from rehearsal.calibration.torch_engine.training import train  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from tests.oracles.single_process import deviation, reference  # noqa: E402
 
 ROUNDING = 5e-6  # as in test_splits
 WARM_UP, STEPS = 1, 1

@@ -11,9 +11,9 @@ from test_splits import ROUNDING
 from test_verbs import called
 
 from rehearsal import simulate
-from rehearsal.calibration.torch_engine.reference import deviation
 from rehearsal.calibration.torch_engine.task import ledger_of
 from rehearsal.simulator.planning.plan import Plan
+from tests.oracles.single_process import deviation
 
 ROOT = Path(__file__).parents[2]
 PLAN = ROOT / "plans" / "gpt-small-2cpu.toml"

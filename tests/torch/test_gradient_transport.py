@@ -11,9 +11,9 @@ torch = pytest.importorskip("torch")
 from small_plans import MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.task import ledger_of, sums_of  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 ROUNDING = 5e-6  # as of all splits: fp32, summed in other orders
 GRADIENTS = 4 * (16 * 32 + 32 + 2 * (32 * 32 + 32) + 32 * 10 + 10)

@@ -8,8 +8,8 @@ from small_plans import MLP, Worlds, plan_of  # noqa: E402
 from test_splits import ROUNDING  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.task import ledger_of  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 SCHEMES = ["all-at-once", "in-turn", "in-slices"]
 ALEXNET = {

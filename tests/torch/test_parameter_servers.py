@@ -19,10 +19,10 @@ from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # 
 )
 from rehearsal.calibration.torch_engine.processes.slots import host_slots, slots  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 from rehearsal.simulator.pricing.servers import busy_servers, variables  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 ROUNDING = 5e-6  # as in test_splits
 SERVED = {"synchronization__scheme": "parameter-server"}

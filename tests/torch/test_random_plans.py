@@ -8,10 +8,10 @@ from random_plans import TOKENS, draw, draw_network  # noqa: E402
 from small_plans import MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import ledger_of  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 # Twice that of the splits: some have more sums, in yet other orders.
 ROUNDING = 4e-5

@@ -10,10 +10,10 @@ torch = pytest.importorskip("torch")
 from small_plans import GPT, LLAMA, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
-from rehearsal.calibration.torch_engine.reference import deviation  # noqa: E402
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import ledger_of  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
+from tests.oracles.single_process import deviation  # noqa: E402
 
 # Three steps in fp32, whose sums are taken in other orders, and on each processor in
 # its own: a hundred roundings (1.2e-7) of the largest number of a tensor.
