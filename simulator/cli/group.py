@@ -11,7 +11,6 @@ import click
 from typing_extensions import override
 
 DEFAULT = "predict"
-_NOT_BUILT = ("search", "compare")
 # Words for a command that people use elsewhere.
 _SYNONYMS = {"sweep": "scale", "lint": "check", "simulate": "predict", "show": "list"}
 
@@ -32,9 +31,6 @@ class PlanFirst(click.Group):
 
     def fail_on(self, ctx: click.Context, word: str) -> NoReturn:
         """Refuse `word`, and suggest what it could have been."""
-        if word in _NOT_BUILT:
-            built = ", ".join(sorted(self.commands))
-            ctx.fail(f"'{word}' is not built yet; built are: {built}")
         known = {**{name: name for name in self.commands}, **_SYNONYMS}
         near = get_close_matches(word, known, n=1)
         guess = f"; did you mean '{known[near[0]]}'?" if near else ""

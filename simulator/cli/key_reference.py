@@ -13,7 +13,6 @@ from typing import Any
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, TEXTS
-from rehearsal.simulator.planning.tables.validation import schema_of
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
@@ -39,12 +38,12 @@ def key_reference() -> str:
         collective=_needed(CollectivePlan),
         search=_needed(SimilaritySearchPlan),
     )
-    top = schema_of(Plan)
+    top = Plan.model_json_schema()
     texts = {name: top["properties"][name] for name in TEXTS}
     parts = [introduction, _section("Above all tables", "", {"properties": texts})]
     for table, record in SECTIONS.items():
         title = f"`[[{table}]]`" if table in ARRAYS else f"`[{table}]`"
-        parts.append(_section(title, table, schema_of(record)))
+        parts.append(_section(title, table, record.model_json_schema()))
     return "\n".join(parts)
 
 

@@ -1,9 +1,4 @@
-"""The program: what it runs, and what becomes of an error.
-
-A plan file alone is predicted at once; commands and options take click to read.
-"""
-
-# ruff: noqa: PLC0415 - bodies import what they need when they run
+"""The program: what it runs, and what becomes of an error."""
 
 from __future__ import annotations
 
@@ -13,12 +8,17 @@ import io
 import os
 import sys
 from collections.abc import Sequence
+from traceback import print_exc
 from typing import NoReturn
 
+from click import ClickException
+
+from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.cli.endings import Endings, listening
 from rehearsal.simulator.cli.plans_and_results import say
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.plain import write_plainly
+from rehearsal.simulator.version import version_shown
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:
@@ -50,7 +50,7 @@ def run_program(arguments: Sequence[str]) -> NoReturn:
 
 def _run(words: Sequence[str], endings: Endings) -> int:
     try:
-        return _answer(words)
+        return run_command(words)
     except SystemExit:
         return 0  # click's answer to a pipe whose reader has left
     except KeyboardInterrupt:
@@ -61,23 +61,8 @@ def _run(words: Sequence[str], endings: Endings) -> int:
             say("interrupted")
             return endings.exit_code
         if "--debug" in words:
-            from traceback import print_exc
-
             print_exc()
         return _explained(error, words)
-
-
-def _answer(words: Sequence[str]) -> int:
-    """Do what the words ask for, and return the exit code."""
-    match words:
-        case [plan] if plan.endswith(".toml") and not plan.startswith("-"):
-            from rehearsal.simulator.cli.prediction import predict_plan
-
-            predict_plan(plan)
-            return 0
-    from rehearsal.simulator.cli.commands import run_command
-
-    return run_command(words)
 
 
 def _explained(error: Exception, words: Sequence[str]) -> int:
@@ -85,16 +70,12 @@ def _explained(error: Exception, words: Sequence[str]) -> int:
     if isinstance(error, RehearsalError):
         say(str(error))
         return error.exit_code
-    from click import ClickException
-
     if isinstance(error, ClickException):
         error.show()
         return error.exit_code
     if isinstance(error, OSError):
         say(f"cannot write the result: {error.strerror}")
         return RehearsalError.exit_code
-    from rehearsal.simulator.version import version_shown
-
     command = " ".join(["simulate", *words])
     say(
         f"internal error: {type(error).__name__}: {error}\n"

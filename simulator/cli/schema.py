@@ -18,7 +18,6 @@ from pydantic.json_schema import GenerateJsonSchema
 from rehearsal.models import catalogue as networks
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.tables.validation import schema_of
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies import catalogue
@@ -28,7 +27,7 @@ from rehearsal.topologies.rates import region_names
 
 def json_schema() -> dict[str, Any]:
     """Schema, draft 2020-12, with the catalogue's names as enumerations."""
-    schema = schema_of(Plan)
+    schema = Plan.model_json_schema()
     _add_others(schema, CollectivePlan, SimilaritySearchPlan)
     _name_values(schema)
     model = schema["$defs"]["ModelSection"]
@@ -48,7 +47,7 @@ def _add_others(schema: dict[str, Any], *kinds: type[PlanFile]) -> None:
     schema["oneOf"] = [_only(Plan, schema.pop("required"))]
     schema["required"] = ["cluster"]
     for kind in kinds:
-        other = schema_of(kind)
+        other = kind.model_json_schema()
         schema["$defs"].update(other["$defs"])
         name, _ = kind.kind.required  # and the cluster
         schema["properties"][name] = other["properties"][name]

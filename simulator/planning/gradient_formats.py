@@ -27,8 +27,4 @@ def settled_formats(
     if not (is_open and is_megatron and training.precision == "bf16"):
         return training
     is_sum = mesh.context > 1 or batch.global_ > batch.micro
-    changes = {"gradient_precision": "fp32" if is_sum else "bf16"}
-    given = set(training.model_fields_set)
-    return TrainingSection.model_construct(
-        _fields_set=given, **{**dict(training), **changes}
-    )
+    return training.with_derived(gradient_precision="fp32" if is_sum else "bf16")

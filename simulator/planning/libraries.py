@@ -432,10 +432,7 @@ def with_library_named(
 def _changed(section: Any, changes: Mapping[str, Any] | None) -> Any:
     if not changes:
         return section
-    given = set(section.model_fields_set)
-    return type(section).model_construct(
-        _fields_set=given, **{**dict(section), **changes}
-    )
+    return section.with_derived(**changes)
 
 
 def _row(library: Library, sections: Mapping[str, Any]) -> _Row:

@@ -39,9 +39,7 @@ def possible_sizes(
 
 def with_size(batch: BatchSection, size: int) -> BatchSection:
     """A batch with such micro-batches, which count as left out where they were."""
-    given = set(batch.model_fields_set)
-    values = {**dict(batch), "micro": size}
-    return BatchSection.model_construct(_fields_set=given, **values)
+    return batch.with_derived(micro=size)
 
 
 def settled_batch(

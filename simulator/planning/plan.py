@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 from typing import Any, ClassVar, Self
 
+from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.models.model import Model
@@ -43,7 +44,6 @@ from rehearsal.simulator.planning.tables.index import (
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.planning.tables.section import Field
 from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
@@ -88,8 +88,9 @@ class Plan(PlanFile):
     @override
     def _settle(self) -> None:
         """Refuse sections that do not fit, and work out what was left out."""
-        object.__setattr__(self, "read_tables", dict(self))
-        sections = with_library(self.read_tables)
+        tables = dict(vars(self))
+        object.__setattr__(self, "read_tables", tables)
+        sections = with_library(tables)
         faults = faults_between(sections)
         if faults:
             raise PlanError(with_library_named(faults, sections))

@@ -7,9 +7,11 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+from pydantic import Field
+
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.tables.index import TEXTS, plan_keys
-from rehearsal.simulator.planning.tables.section import Field, Section
+from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.text.dumping import without_empty
 from rehearsal.simulator.planning.text.file_references import anchored, has_files
 from rehearsal.simulator.planning.text.hints import unknown_path
@@ -27,13 +29,17 @@ from rehearsal.simulator.planning.text.reading import (
 )
 
 
-class PlanFile(Section):
+class PlanFile(SettledSection):
     """A plan of some kind; every number in SI base units.
 
     Fields:
         kind: which tables it has.
         title, description: for people.
     """
+
+    # The tables before they were settled, which `replace` reuses. Unlike a private
+    # attribute, a slot is neither compared nor passed on to an updated copy.
+    __slots__ = ("read_tables",)
 
     kind: ClassVar[Kind]
     title: str = Field(default="", description="What the reports are headed with.")
@@ -139,7 +145,7 @@ class PlanFile(Section):
             and not has_files({name: vars(table)})
         }
         given = self.model_dump(
-            by_alias=True, exclude=tables, exclude_unset=True, exclude_none=True
+            by_alias=True, exclude=set(tables), exclude_unset=True, exclude_none=True
         )
         known = {**given, **tables}
         return {name: known[name] for name in type(self).model_fields if name in known}

@@ -16,11 +16,8 @@ HEAVY = {
     *("numpy", "scipy", "simpy", "networkx", "matplotlib", "pandas", "torch"),
     *("rich", "pydantic", "spanned_toml", "jsonschema", "calibration"),
 }
-# What stays out of a prediction whatever it does; plots and errors load their own.
-NEVER_IN_A_PREDICTION = {
-    *("numpy", "scipy", "simpy", "networkx", "matplotlib", "pandas", "torch"),
-    *("rich", "pydantic", "spanned_toml", "jsonschema", "calibration", "click"),
-}
+# All that a prediction loads of these; plots and errors load their own.
+IN_A_PREDICTION = {"pydantic", "simpy"}
 PROGRAM = """
 import sys
 from rehearsal.simulator.cli import main
@@ -58,10 +55,10 @@ def test_help_imports_nothing_heavy(arguments):
     assert modules & HEAVY == set()
 
 
-def test_an_ordinary_plan_is_loaded_without_anything_heavy():
+def test_a_plan_is_loaded_with_pydantic_and_nothing_heavier():
     code, modules = imported_by("check", PLAN)
     assert code == 0
-    assert modules & HEAVY == set()
+    assert modules & HEAVY == {"pydantic"}
 
 
 def test_places_are_looked_up_only_when_something_is_wrong():
@@ -75,10 +72,10 @@ def test_places_are_looked_up_only_when_something_is_wrong():
 def test_the_catalogue_is_listed_without_numerics(kind):
     code, modules = imported_by("list", kind)
     assert code == 0
-    assert modules & HEAVY == set()
+    assert modules & HEAVY <= {"pydantic"}
 
 
 def test_a_plain_prediction_imports_nothing_heavy():
     code, modules = imported_by(PLAN)
     assert code == 0
-    assert modules & NEVER_IN_A_PREDICTION == set()
+    assert modules & HEAVY <= IN_A_PREDICTION

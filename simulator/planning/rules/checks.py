@@ -235,9 +235,7 @@ def settled(
     if synchronization.compression_between_nodes:
         replicas = replicas_on_node(parallelism, cluster, replicas)
     values = {
-        **dict(parallelism),
         "data": data or DERIVED,
         "shard": parallelism.shard or replicas,
     }
-    given = parallelism.model_fields_set
-    return ParallelismSection.model_construct(_fields_set=set(given), **values)
+    return parallelism.with_derived(**values)

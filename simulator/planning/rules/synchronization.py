@@ -32,9 +32,9 @@ def schemes_with(name: str) -> tuple[str, ...] | None:
 
 def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
     """Faults in keys that only other schemes have."""
-    scheme, usual = synchronization.scheme, SynchronizationSection.usual
-    for name, value in synchronization:
-        if value == usual[name]:
+    scheme = synchronization.scheme
+    for name, field in SynchronizationSection.model_fields.items():
+        if getattr(synchronization, name) == field.default:
             continue
         schemes = schemes_with(name)
         if schemes is None or scheme in schemes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Annotated, Literal
 
+from pydantic import Field
 from typing_extensions import override
 
 from rehearsal.simulator.planning.tables.network_value_types import (
@@ -22,8 +23,8 @@ from rehearsal.simulator.planning.tables.network_value_types import (
 )
 from rehearsal.simulator.planning.tables.section import (
     Degree,
-    Field,
     Section,
+    SettledSection,
     without_default,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
@@ -274,7 +275,7 @@ class PauseSection(Section):
     )
 
 
-class ClusterSection(Section):
+class ClusterSection(SettledSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(
@@ -457,9 +458,7 @@ class ClusterSection(Section):
         is_usual = device.network and device.adapters_per_device == 1
         if not is_usual or link.kind not in {"infiniband", "rdma"}:
             return self
-        values = {**dict(network), "adapters_per_node": self.devices_per_node}
-        given = set(network.model_fields_set)
-        usual = NetworkSection.model_construct(_fields_set=given, **values)
+        usual = network.with_derived(adapters_per_node=self.devices_per_node)
         return self.model_copy(update={"network": usual})
 
     @property

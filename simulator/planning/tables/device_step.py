@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from rehearsal.simulator.planning.tables.section import Dimension, Field, Section
+from pydantic import Field
+
+from rehearsal.simulator.planning.tables.section import Dimension, Section
 from rehearsal.simulator.planning.tables.value_types import Quantity
 
 

@@ -10,6 +10,8 @@ import re
 from functools import cache
 from typing import Annotated
 
+from pydantic import Field
+
 from rehearsal.simulator.planning.tables.cluster import (
     BackgroundSection,
     ClusterSection,
@@ -29,7 +31,6 @@ from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     Degree,
     Dimension,
-    Field,
     Section,
     without_default,
 )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pydantic import Field
+
 from rehearsal.models.adapters import Matrices
 from rehearsal.models.catalogue import Family, Kernels
 from rehearsal.models.transformer_shape import Attention
 from rehearsal.simulator.planning.tables.section import (
     Dimension,
     DimensionOrNone,
-    Field,
     Section,
 )
 from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY, MAX_LAYERS

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from rehearsal.simulator.planning.tables.value_types import Refusal, shown
+from typing_extensions import override
+
+from rehearsal.simulator.planning.tables.value_types import Parsed, Refusal, shown
 
 # Written out, so that a plan on a switch loads no graphs; a test compares.
 Topology = Literal[
@@ -50,9 +52,10 @@ def _is_number(value: object) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
+class Ends(Parsed):
     """Marks the two ends of a cable, by label or number: `Annotated[Cable, Ends()]`."""
 
+    @override
     def parse(self, value: object) -> Cable:
         """The two ends in `value`."""
         if isinstance(value, list | tuple) and len(value) == 2:
@@ -62,6 +65,7 @@ class Ends:
         problem = f"takes the two ends of a cable, got {shown(value)}"
         raise Refusal(problem, f"write {_CABLE}, or the numbers of both")
 
+    @override
     def schema(self) -> dict[str, Any]:
         """JSON Schema of the pair."""
         number = {"type": "integer", "minimum": 0}
@@ -70,9 +74,10 @@ class Ends:
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class Order(Parsed):
     """Marks the order of nodes around a ring: a word, or all their numbers."""
 
+    @override
     def parse(self, value: object) -> RingOrder:
         """Order in `value`."""
         if value == "auto":
@@ -85,6 +90,7 @@ class Order:
             f"takes an order of nodes, got {shown(value)}", f"write {_ORDERS}"
         )
 
+    @override
     def schema(self) -> dict[str, Any]:
         """JSON Schema of either."""
         numbers = {"type": "array", "items": {"type": "integer", "minimum": 0}}

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from pydantic import Field
+
 from rehearsal.simulator.planning.tables.layers import LayerSection
 from rehearsal.simulator.planning.tables.section import (
     DERIVED,
     Degree,
-    Field,
     Section,
     without_default,
 )

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from rehearsal.simulator.planning.tables.section import Field, Section
+from pydantic import Field
+
+from rehearsal.simulator.planning.tables.section import Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_AMOUNT,
     MAX_LAYERS,

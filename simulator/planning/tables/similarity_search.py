@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from rehearsal.simulator.planning.tables.section import (
-    Degree,
-    Dimension,
-    Field,
-    Section,
-)
+from pydantic import Field
+
+from rehearsal.simulator.planning.tables.section import Degree, Dimension, Section
 from rehearsal.simulator.planning.tables.value_types import (
     MAX_AMOUNT,
     MAX_LAYERS,

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any
 
+from pydantic import Field
+
 from rehearsal.simulator.planning.tables.network_value_types import Order, RingOrder
-from rehearsal.simulator.planning.tables.section import Degree, Field, Section
+from rehearsal.simulator.planning.tables.section import Degree, Section
 from rehearsal.simulator.planning.tables.value_types import (
     APART,
     MAX_DEVICES,

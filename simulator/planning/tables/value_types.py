@@ -9,8 +9,13 @@ from __future__ import annotations
 import math
 import operator
 import re
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
+
+from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
+from pydantic_core import CoreSchema, core_schema
+from typing_extensions import override
 
 from rehearsal.topologies.units import UnitError, exact_quantity, parse_quantity
 
@@ -235,8 +240,41 @@ def _parse(text: object, unit: str, example: str) -> float:
         raise Refusal(problem, f"write {remedy}" if colon else "") from None
 
 
+class Parsed(ABC):
+    """Marks, in `Annotated`, a value that a file spells differently from its type."""
+
+    @abstractmethod
+    def parse(self, value: object, /) -> Any:
+        """Value that the file means, or a `Refusal`."""
+
+    def write(self, value: Any, /) -> Any:
+        """What `parse` reads back as the same value."""
+        return value
+
+    @abstractmethod
+    def schema(self) -> dict[str, Any]:
+        """JSON Schema of what the file has."""
+
+    def __get_pydantic_core_schema__(
+        self, source: type, handler: GetCoreSchemaHandler
+    ) -> CoreSchema:
+        """Have pydantic validate with `parse` and serialize with `write`."""
+        writer = core_schema.plain_serializer_function_ser_schema(
+            self.write, info_arg=False, when_used="unless-none"
+        )
+        return core_schema.no_info_plain_validator_function(
+            self.parse, serialization=writer
+        )
+
+    def __get_pydantic_json_schema__(
+        self, schema: CoreSchema, handler: GetJsonSchemaHandler
+    ) -> dict[str, Any]:
+        """Have pydantic describe the value with `schema`."""
+        return self.schema()
+
+
 @dataclass(frozen=True, slots=True)
-class Quantity:
+class Quantity(Parsed):
     """Marks a float that text writes with a unit: `Annotated[float, Quantity("B")]`.
 
     Fields:
@@ -249,6 +287,7 @@ class Quantity:
     is_positive: bool = True
     at_most: str = ""
 
+    @override
     def parse(self, text: object) -> float:
         """SI value of `text`, such as '25 MB'."""
         example = _EXAMPLES[self.unit]
@@ -259,10 +298,12 @@ class Quantity:
             raise Refusal(f"must be at most {self.at_most}, got {text!r}")
         return value
 
+    @override
     def write(self, value: float) -> str:
         """Text that `parse` reads back to the very same float."""
         return exact_quantity(value, self.unit)
 
+    @override
     def schema(self) -> dict[str, Any]:
         """JSON Schema of the text."""
         return {
@@ -270,15 +311,6 @@ class Quantity:
             "pattern": _PATTERNS[self.unit],
             "examples": [_EXAMPLES[self.unit]],
         }
-
-
-def quantity_in(hint: Any) -> Quantity | None:
-    """Mark of a type whose values are quantities, or of one of its parts."""
-    for part in (*getattr(hint, "__metadata__", ()), *get_args(hint)):
-        found = part if isinstance(part, Quantity) else quantity_in(part)
-        if found:
-            return found
-    return None
 
 
 _HOLDS = {
@@ -324,7 +356,7 @@ class Threshold:
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
+class Bound(Parsed):
     """Marks a `Threshold` that text writes: `Annotated[Threshold, Bound("s")]`.
 
     Fields:
@@ -335,6 +367,7 @@ class Bound:
     unit: str
     most: float = math.inf
 
+    @override
     def parse(self, text: object) -> Threshold:
         """Threshold that `text` states."""
         match = _THRESHOLD.fullmatch(text) if isinstance(text, str) else None
@@ -354,6 +387,12 @@ class Bound:
             self.unit,
         )
 
+    @override
+    def write(self, value: Threshold) -> str:
+        """Text that `parse` reads back to the same threshold."""
+        return value.text()
+
+    @override
     def schema(self) -> dict[str, Any]:
         """JSON Schema of the text."""
         pattern = _PATTERNS[self.unit].removeprefix("^")

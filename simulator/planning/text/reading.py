@@ -6,7 +6,9 @@ import os
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple
+
+from pydantic import ValidationError
 
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.libraries import with_library
@@ -26,10 +28,6 @@ from rehearsal.simulator.planning.text.validation_messages import (
     missing,
     not_a_table,
 )
-
-if TYPE_CHECKING:
-    from pydantic import ValidationError
-
 
 _TOP = frozenset(keys_in(""))
 
@@ -146,12 +144,11 @@ def _read_section(name: str, value: Any, sections: dict[str, Any]) -> list[Fault
     section = SECTIONS[name]
     try:
         sections[name] = section.model_validate(given)
-    except ValueError as error:  # pydantic's, with every fault
-        first = cast("ValidationError", error)
+    except ValidationError as error:
         try:
-            sections[name] = section.model_validate(respelled(name, given, first))
-        except ValueError as rest:
-            return list(faults_of(name, cast("ValidationError", rest)))
+            sections[name] = section.model_validate(respelled(name, given, error))
+        except ValidationError as rest:
+            return list(faults_of(name, rest))
     return []
 
 

@@ -1,0 +1,83 @@
+"""A plan is a pydantic model, and works wherever one does."""
+
+import json
+import pickle
+
+import pytest
+from pydantic import BaseModel, TypeAdapter, ValidationError
+
+from rehearsal import Plan
+
+TABLES = {
+    "model": {"name": "resnet50"},
+    "batch": {"global": 32},
+    "synchronization": {"bucket": "10 MB"},
+    "cluster": {
+        "device": "a100-sxm4-80gb",
+        "nodes": 2,
+        "devices_per_node": 2,
+        "stragglers": [{"nodes": [1], "slowdown": 1.5}],
+    },
+    "expect": {"step_time": "< 60 s"},
+}
+
+
+@pytest.fixture(scope="module")
+def plan():
+    return Plan.from_mapping(TABLES)
+
+
+def test_a_plan_is_read_from_json(plan):
+    assert Plan.model_validate_json(json.dumps(TABLES)) == plan
+    text = plan.model_dump_json(by_alias=True, exclude_unset=True)
+    assert Plan.model_validate_json(text).content_hash == plan.content_hash
+
+
+def test_copies_are_equal_and_remember_what_was_omitted(plan):
+    deep = plan.model_copy(deep=True)
+    assert deep.cluster is not plan.cluster
+    for copy in (deep, pickle.loads(pickle.dumps(plan))):
+        assert copy == plan
+        assert hash(copy) == hash(plan)
+        assert copy.replace({"cluster.nodes": 4}).parallelism.data == 8
+
+
+def test_replace_keeps_the_update_of_a_copy(plan):
+    batch = plan.batch.model_copy(update={"global_": 64})
+    copy = plan.model_copy(update={"batch": batch})
+    assert copy.replace({"cluster.nodes": 4}).batch.global_ == 64
+
+
+def test_fields_have_descriptions():
+    assert "reports" in Plan.model_fields["title"].description
+
+
+def test_a_plan_is_a_field_of_another_model(plan):
+    class Experiment(BaseModel):
+        plan: Plan
+
+    assert Experiment(plan=TABLES).plan == plan
+    assert Experiment(plan=plan).plan is plan
+    assert TypeAdapter(list[Plan]).validate_python([TABLES]) == [plan]
+    with pytest.raises(ValidationError, match=r"plan\.batch\.global"):
+        Experiment(plan={**TABLES, "batch": {"global": 0}})
+
+
+def test_validating_a_plan_again_does_not_change_it(plan):
+    cluster, mesh = plan.cluster, plan.parallelism
+    assert Plan.model_validate(plan) is plan
+    assert plan.cluster is cluster
+    assert plan.parallelism is mesh
+
+
+def test_nested_include_selects_keys(plan):
+    dumped = plan.model_dump(include={"synchronization": {"bucket"}})
+    assert dumped == {"synchronization": {"bucket": "10000000.0 B"}}
+
+
+def test_a_subclass_adds_fields():
+    class Owned(Plan):
+        owner: str = "us"
+
+    owned = Owned.model_validate({**TABLES, "owner": "them"})
+    assert (owned.owner, owned.parallelism.data) == ("them", 4)
