@@ -29,10 +29,10 @@ from rehearsal.calibration.torch_engine.training import choose_device, runner_of
 from rehearsal.simulator.analyses.learning.batches import Batches
 from rehearsal.simulator.analyses.learning.problems.digits import read_digits
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.planning.node_devices import EVEN
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.prediction.runs.exchanged import asks_servers, period_of
-from rehearsal.simulator.prediction.runs.own_steps import EVEN
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.units import Count, Seconds

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.node_devices import EVEN
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import threads_on, workers_on
 from rehearsal.simulator.prediction.runs.exchanged import asks_servers
-from rehearsal.simulator.prediction.runs.own_steps import EVEN, worker_plan
+from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 _BEYOND = "is simulated, but not run yet"

@@ -11,7 +11,10 @@ from rehearsal.simulator.analyses.comparing.shares import MOST_EXACT
 from rehearsal.simulator.analyses.scaling.answer import PART_NAMES
 from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.simulator.output.reporting.html import html_page
+from rehearsal.simulator.planning.node_devices import has_other_devices
+from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.prediction.predict import predict
 from rehearsal.topologies.units import (
     dollars,
     format_duration,
@@ -99,6 +102,13 @@ def _run_rows(comparison: Comparison) -> list[list[str]]:
     return [*rows, ["after", *after]]
 
 
+def _capacity(plan: Plan) -> float:
+    """Memory of the device that a plan's reported peak is on [B]."""
+    if has_other_devices(plan.cluster):
+        return predict(plan, engine="analytical").memory_device.memory
+    return plan.build_cluster().device.memory
+
+
 def _said(comparison: Comparison) -> str:
     """How much time the change costs or saves, and what does not fit."""
     before, after = comparison.before, comparison.after
@@ -110,7 +120,7 @@ def _said(comparison: Comparison) -> str:
         ("before", comparison.first, before),
         ("after", comparison.second, after),
     ):
-        capacity = plan.build_cluster().device.memory
+        capacity = _capacity(plan)
         if outcome.memory_peak_bytes > capacity:
             said += f" It does not fit {name}: a device has {format_memory(capacity)}."
     if len(comparison.differences) > MOST_EXACT:

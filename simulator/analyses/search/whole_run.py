@@ -10,10 +10,9 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.prediction.budget.cost import (
     RunCost,
-    power_of,
-    price_of,
     run_cost,
 )
+from rehearsal.simulator.prediction.budget.hardware import power_of, price_of
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.topologies.units import (
     UnitError,

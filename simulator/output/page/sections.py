@@ -93,7 +93,7 @@ def _warnings(result: Prediction) -> Iterator[str]:
     if result.fits != "yes":
         yield paragraph(fit_text(result), "warning")
     if result.status == "out_of_memory":
-        yield paragraph(remedy_text(result.job.plan), "warning")
+        yield paragraph(remedy_text(result.memory_plan), "warning")
     for doubt in doubts(result):
         yield paragraph(doubt, "warning")
 
@@ -107,7 +107,7 @@ def _figures(result: Prediction) -> Iterator[tuple[str, str]]:
         yield "samples a second", rate(result.samples_per_s)
     yield "of the devices' peak (MFU)", f"{result.mfu:.1%}"
     used = format_memory(result.memory_peak_bytes)
-    yield "memory", f"{used} of {format_memory(result.job.cluster.device.memory)}"
+    yield "memory", f"{used} of {format_memory(result.memory_device.memory)}"
 
 
 def run(result: Prediction) -> str:
@@ -149,7 +149,7 @@ def timeline(result: Prediction) -> str:
 
 def memory(result: Prediction) -> str:
     """Parts of the fullest device's memory as bars up to its capacity."""
-    capacity = result.job.cluster.device.memory
+    capacity = result.memory_device.memory
     whole = max(capacity, result.memory_peak_bytes)
     rows, begin = [], 0.0
     for key, size in result.memory.parts().items():

@@ -105,7 +105,7 @@ def _step_bar(axes: Axes, result: Prediction) -> None:
 
 
 def _memory_bar(axes: Axes, result: Prediction) -> None:
-    capacity = result.job.cluster.device.memory
+    capacity = result.memory_device.memory
     parts = [(*_MEMORY[key], v) for key, v in result.memory.parts().items()]
     parts = [part for part in parts if part[2] / capacity >= _LEAST_SHARE]
     unit = unit_of(format_memory(capacity))

@@ -12,6 +12,7 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.node_devices import device_counts
 from rehearsal.simulator.prediction.results.prediction import Prediction
 
 # Part of the step: its name and its colour, told apart by colour-blind readers too.
@@ -108,7 +109,11 @@ def unit_of(written: str) -> str:
 def title_of(result: Prediction) -> str:
     """Title of a picture."""
     plan = result.job.plan
-    devices = f"{result.world_size:,} x {result.job.cluster.device.name}"
+    cluster = result.plan.cluster
+    devices = " + ".join(
+        f"{nodes * cluster.devices_per_node:,} x {device.name}"
+        for device, nodes in device_counts(cluster)
+    )
     return plan.title or f"{result.job.model.name} on {devices}"
 
 

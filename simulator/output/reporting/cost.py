@@ -30,7 +30,7 @@ def cost_text(cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio]) -> 
 def cost_rows(cost: RunCost, run: RunSection) -> list[tuple[str, str, str]]:
     """What a run takes beside its time: a name, the amount, and what it rests on."""
     rows = (
-        ("money", _money(cost), _price(cost)),
+        ("money", _money(cost), _price(cost, run)),
         ("energy", _energy(cost), _power(cost, run)),
         ("carbon", _carbon(cost), _origin(cost, run)),
         ("goodput", f"{cost.goodput:.1%}", _failures(cost, run)),
@@ -48,12 +48,20 @@ def _money(cost: RunCost) -> str:
     return "unknown" if cost.money is None else dollars(cost.money)
 
 
-def _price(cost: RunCost) -> str:
+def _price(cost: RunCost, run: RunSection) -> str:
     if cost.price is None:
         return "no price of this device is known: set run.price"
     text = f"${cost.price:.2f} a device-hour"
     date = cost.price_source.partition(",")[0]
-    return f"{text} (on demand in {date}; own: run.price)" if date else text
+    text += f" (on demand in {date}; own: run.price)" if date else ""
+    if cost.server_price is not None:
+        text += f"; {_servers(cost)} at ${cost.server_price:.2f} an hour"
+        text += _assumed(run, "server_price")
+    return text
+
+
+def _servers(cost: RunCost) -> str:
+    return f"{cost.servers:,} server{'s' * (cost.servers != 1)}"
 
 
 def _energy(cost: RunCost) -> str:
@@ -65,7 +73,11 @@ def _power(cost: RunCost, run: RunSection) -> str:
         return "no data sheet says what this device takes: set run.power"
     device = format_quantity(cost.power_w, "W")
     shares = f"{run.host_power:.0%} more for hosts, {run.cooling:.0%} for cooling"
-    return f"{device} a device, {shares}{_assumed(run, 'host_power', 'cooling')}"
+    text = f"{device} a device, {shares}{_assumed(run, 'host_power', 'cooling')}"
+    if cost.server_power_w is not None:
+        text += f"; {_servers(cost)} at {format_quantity(cost.server_power_w, 'W')}"
+        text += _assumed(run, "server_power")
+    return text
 
 
 def _carbon(cost: RunCost) -> str:

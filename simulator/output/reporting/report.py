@@ -13,6 +13,7 @@ from rehearsal.simulator.output.reporting.doubts import doubts
 from rehearsal.simulator.output.reporting.explain import contributions, footnotes
 from rehearsal.simulator.output.reporting.messages import messages_text
 from rehearsal.simulator.planning.layer_settings import described
+from rehearsal.simulator.planning.node_devices import device_counts, has_other_devices
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import (
     ParallelismSection,
@@ -76,11 +77,14 @@ def _sharing(mesh: ParallelismSection) -> str:
 
 def heading(result: Prediction) -> str:
     """What the plan is: its title, then a line each on devices, network and split."""
-    plan, cluster = result.plan, result.cluster
+    plan = result.plan
     mesh = plan.parallelism
     devices = "device" if result.world_size == 1 else "devices"
     microbatches = "micro-batch" + ("" if plan.num_microbatches == 1 else "es")
-    nodes = f"{cluster.num_nodes} x {cluster.devices_per_node} {cluster.device.name}"
+    nodes = " + ".join(
+        f"{count} x {plan.cluster.devices_per_node} {device.name}"
+        for device, count in device_counts(plan.cluster)
+    )
     axes = [
         f"tensor {mesh.tensor}" + (" (with sequence)" if mesh.sequence else ""),
         f"pipeline {mesh.pipeline}",
@@ -141,7 +145,7 @@ def _answer(result: Prediction) -> str:
     if result.fits != "yes":
         lines.append(f"  {fit_text(result)}")
     if result.status == "out_of_memory":
-        lines.append(f"  {remedy_text(result.job.plan)}")
+        lines.append(f"  {remedy_text(result.memory_plan)}")
     lines += (f"  {doubt}" for doubt in doubts(result))
     return "\n".join(lines)
 
@@ -149,7 +153,7 @@ def _answer(result: Prediction) -> str:
 def fit_text(result: Prediction) -> str:
     """Why the plan does not fit, or may not."""
     need = format_memory(result.memory_peak_bytes)
-    have = format_memory(result.job.cluster.device.memory)
+    have = format_memory(result.memory_device.memory)
     if result.fits == "no":
         return f"DOES NOT FIT: needs {need}, the device has {have}"
     low, high = map(format_memory, peak_interval(result.memory))
@@ -224,10 +228,13 @@ def _waiting(result: Prediction) -> Iterator[str]:
 
 
 def _memory(result: Prediction) -> str:
-    capacity = result.job.cluster.device.memory
-    where = ""
+    capacity = result.memory_device.memory
+    places = []
+    if has_other_devices(result.plan.cluster):
+        places.append(result.memory_device.name)
     if result.job.plan.parallelism.pipeline > 1:
-        where = f" (pipeline rank {result.memory_rank})"
+        places.append(f"pipeline rank {result.memory_rank}")
+    where = f" ({', '.join(places)})" if places else ""
     used, whole = format_memory(result.memory_peak_bytes), format_memory(capacity)
     lines = [
         f"  memory of the fullest device{where}: {used} of {whole}",

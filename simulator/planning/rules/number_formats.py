@@ -52,19 +52,27 @@ def scale_faults(model: ModelSection, training: TrainingSection) -> Iterator[Fau
 def precision_faults(
     training: TrainingSection, cluster: ClusterSection
 ) -> Iterator[Fault]:
-    """Fault if the device has no units for the plan's number format."""
+    """Faults for each node's device that has no units for the plan's number format."""
+    yield from _device_faults(training, cluster.device, "cluster.device")
+    for number, each in enumerate(cluster.stragglers):
+        if each.device not in {None, cluster.device}:
+            key = f"cluster.stragglers[{number}].device"
+            yield from _device_faults(training, str(each.device), key)
+
+
+def _device_faults(training: TrainingSection, name: str, key: str) -> Iterator[Fault]:
     try:
-        peak = catalogue.device(cluster.device).peak
+        peak = catalogue.device(name).peak
     except UnknownName:
         return
     if training.precision in peak:
         return
     is_default = "precision" not in training.model_fields_set
     precision = f"{training.precision}{' (the default)' if is_default else ''}"
-    built = [name for name in FORMATS if name in peak]
+    built = [each for each in FORMATS if each in peak]
     yield Fault(
         "training.precision",
-        f"{cluster.device} does not offer {precision}",
+        f"{name} does not offer {precision}",
         f"allowed on it: {', '.join(built)}",
-        involves=("cluster.device",),
+        involves=(key,),
     )

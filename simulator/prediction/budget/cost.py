@@ -1,7 +1,8 @@
 """What a plan's whole run takes: days, money, energy and carbon.
 
 Devices take their power, and cost their price, from the first step to the last, while
-they wait for a repair too. Spare nodes are paid, and take no power.
+they wait for a repair too. Spare nodes are paid, and take no power. Dedicated parameter
+servers are paid and take power as long as the devices do.
 """
 
 from __future__ import annotations
@@ -20,6 +21,13 @@ from rehearsal.simulator.prediction.budget.failures import (
     best_interval,
     stretch,
     waiting,
+)
+from rehearsal.simulator.prediction.budget.hardware import (
+    num_servers,
+    power_of,
+    price_of,
+    server_power,
+    server_price,
 )
 from rehearsal.simulator.prediction.budget.sampled import sampled_time
 from rehearsal.topologies import rates
@@ -54,12 +62,15 @@ class RunCost:
         checkpoint_steps: between two, as the plan says or the best [1].
         best_checkpoint_steps: with which the run is shortest [1].
         device_hours: paid ones, of spare nodes too [1].
-        price: of one; None where no price is known [US dollars].
-        money: of all [US dollars].
-        power_w: of a device; None where no data sheet states it [W].
+        price: of one, averaged over nodes; None where no price is known [US dollars].
+        money: of all, and of the servers [US dollars].
+        power_w: mean of a device; None where no data sheet states it [W].
         energy_j: with hosts and cooling; None where no power is known [J].
         carbon_kg: of that energy; None without a region [kg].
         price_source, carbon_source: where the numbers are from; empty for a plan's own.
+        servers: dedicated parameter servers [1].
+        server_price: of one for an hour; None without any, or a price [US dollars].
+        server_power_w: of one; None without any, or where no power is known [W].
     """
 
     steps: int
@@ -81,6 +92,9 @@ class RunCost:
     carbon_kg: Kilograms | None
     price_source: str
     carbon_source: str
+    servers: int = 0
+    server_price: float | None = None
+    server_power_w: Watts | None = None
 
     def to_json(self) -> dict[str, Any]:
         """Plain data, every number in SI base units but hours and dollars."""
@@ -116,6 +130,9 @@ def run_cost(plan: Plan, step_time: Seconds) -> RunCost:
     hours = number_in(time, "h") * nodes * plan.cluster.devices_per_node
     price = price_of(plan)
     power = power_of(plan)
+    servers = num_servers(plan)
+    per_server = server_price(plan, price.value) if servers and price else None
+    of_servers = servers * (per_server or 0.0) * number_in(time, "h")
     energy = None if power is None else _energy(plan, power, time)
     carbon, carbon_source = _carbon(run, energy)
     workers = num_independent(plan)
@@ -135,12 +152,15 @@ def run_cost(plan: Plan, step_time: Seconds) -> RunCost:
         best_checkpoint_steps=best,
         device_hours=hours,
         price=price.value if price else None,
-        money=price.value * hours if price else None,
+        money=price.value * hours + of_servers if price else None,
         power_w=power,
         energy_j=energy,
         carbon_kg=carbon,
         price_source=f"{price.date}, {price.source}" if price and price.date else "",
         carbon_source=carbon_source,
+        servers=servers,
+        server_price=per_server,
+        server_power_w=server_power(plan, power) if servers and power else None,
     )
 
 
@@ -232,24 +252,12 @@ def _in_steps(interval: Seconds, step_time: Seconds, most: int) -> int:
     return most if interval >= most * step_time else max(round(interval / step_time), 1)
 
 
-def price_of(plan: Plan) -> rates.Rate | None:
-    """Dollars for an hour of a plan's device; a plan's own has no date and source."""
-    run = _section(plan)
-    if run.price is not None:
-        return rates.Rate(run.price, "", "")
-    return rates.price(plan.build_cluster().device.name)
-
-
-def power_of(plan: Plan) -> Watts | None:
-    """Power of a plan's device while it trains; None where nothing says it [W]."""
-    return _section(plan).power or plan.build_cluster().device.power or None
-
-
 def _energy(plan: Plan, power: Watts, time: Seconds) -> Joules:
-    """Energy of all nodes, and of what cools them [J]."""
+    """Energy of all nodes and parameter servers, and of what cools them [J]."""
     run = _section(plan)
-    whole = power * (1 + run.host_power) * (1 + run.cooling)
-    return whole * plan.cluster.num_devices * time
+    nodes = power * (1 + run.host_power) * plan.cluster.num_devices
+    servers = num_servers(plan) * server_power(plan, power)
+    return (nodes + servers) * (1 + run.cooling) * time
 
 
 def _carbon(run: RunSection, energy: Joules | None) -> tuple[Kilograms | None, str]:

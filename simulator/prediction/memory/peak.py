@@ -74,7 +74,9 @@ def memory(job: ScheduledPlan) -> tuple[Memory, int]:
     return fullest.parts, fullest.rank
 
 
-def peak(job: ScheduledPlan, limit: Bytes = inf) -> Peak:
+def peak(
+    job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+) -> Peak:
     """Parts on the fullest device, its pipeline rank, and the moment.
 
     Links say nothing of it: a plan with others has what it had before.
@@ -82,15 +84,19 @@ def peak(job: ScheduledPlan, limit: Bytes = inf) -> Peak:
     Args:
         job: as far as its stages and their order.
         limit: one device that needs more than this is answer enough [B].
+        ranks: of the pipeline to look at; None for all.
     """
     profile = job.pricer.profile
     algorithms = job.pricer.achieved.convolution_rates, profile.convolutions
     constants = job.profile.allocator_share, job.profile.device_overhead
     arranged = _with_rows(job, job.rows)
-    return _peak(_Passes(job.stages, job.rows, algorithms, constants, limit, arranged))
+    passes = _Passes(job.stages, job.rows, algorithms, constants, limit, arranged)
+    return _peak(passes, ranks)
 
 
-def step_peak(base: ScheduledPlan, limit: Bytes = inf) -> Peak:
+def step_peak(
+    base: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
+) -> Peak:
     """The same for a plan in no order yet.
 
     If a round of micro-batches more changes nothing, no further one does; and if few
@@ -98,11 +104,11 @@ def step_peak(base: ScheduledPlan, limit: Bytes = inf) -> Peak:
     """
     base = _with_rows(base, ())
     for less, one_more, _ in short_steps(base):
-        few = peak(less, limit)
-        if few.parts.total > limit or few == peak(one_more, limit):
+        few = peak(less, limit, ranks)
+        if few.parts.total > limit or few == peak(one_more, limit, ranks):
             return few
         break
-    return peak(in_order(base), limit)
+    return peak(in_order(base), limit, ranks)
 
 
 def _with_rows(job: ScheduledPlan, rows: Schedule) -> ScheduledPlan:
@@ -133,11 +139,11 @@ class _Passes:
 
 
 @lru_cache(maxsize=64)
-def _peak(passes: _Passes) -> Peak:
+def _peak(passes: _Passes, ranks: tuple[int, ...] | None) -> Peak:
     job, limit = passes.job, passes.limit
     layers = _layers(replace(passes, rows=(), limit=inf))
     most: Peak | None = None
-    for rank in range(len(job.rows)):
+    for rank in ranks or range(len(job.rows)):
         rank_peak = _rank_peak(job, rank, layers)
         if most is None or rank_peak.parts.total > most.parts.total:
             most = rank_peak
@@ -170,15 +176,14 @@ def _layers(passes: _Passes) -> _Layers:
     )
 
 
-def least(job: ScheduledPlan) -> Bytes:
+def least(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
     """Memory that the fullest device needs in any order of its passes [B].
 
     That is states, context and libraries.
     """
     scheme = scheme_of(job.plan)
-    held_by_rank = (
-        stages_of(job.stages, rank) for rank in range(job.plan.parallelism.pipeline)
-    )
+    chosen = ranks or range(job.plan.parallelism.pipeline)
+    held_by_rank = (stages_of(job.stages, rank) for rank in chosen)
     states = (sum(_states(job.plan, scheme, held)) for held in held_by_rank)
     return max(states) * (1 + job.profile.allocator_share) + job.profile.device_overhead
 

@@ -27,8 +27,8 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.building import stores_scores
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import left_out
+from rehearsal.simulator.prediction.memory.devices import DevicePeak, jobs_by_device
 from rehearsal.simulator.prediction.memory.peak import least, peak
-from rehearsal.simulator.prediction.step.job import staged
 from rehearsal.simulator.prediction.step.scheduling import scheduled
 from rehearsal.topologies.units import Bytes
 
@@ -47,15 +47,24 @@ def remedy(plan: Plan) -> tuple[dict[str, Any], Bytes] | None:
             changed = plan.replace({**left, **change})
         except PlanError:
             continue
-        candidate = staged(changed)
-        capacity = candidate.cluster.device.memory
-        if least(candidate) > capacity:
-            continue
-        rows = scheduled(changed, candidate.stages, candidate.pricer)
-        need = peak(replace(candidate, rows=rows), capacity).parts.total
-        if need <= capacity:
+        need = _peak_if_fits(changed)
+        if need is not None:
             return change, need
     return None
+
+
+def _peak_if_fits(plan: Plan) -> Bytes | None:
+    """Peak memory of the fullest device; None if any device runs out [B]."""
+    peaks = []
+    for job, ranks in jobs_by_device(plan):
+        device = job.cluster.device
+        if least(job, ranks) > device.memory:
+            return None
+        rows = scheduled(job.plan, job.stages, job.pricer)
+        found = peak(replace(job, rows=rows), device.memory, ranks)
+        peaks.append(DevicePeak(found, device))
+    fullest = max(peaks, key=lambda each: each.share)
+    return fullest.peak.parts.total if fullest.share <= 1 else None
 
 
 def _changes(plan: Plan) -> Iterator[dict[str, Any]]:

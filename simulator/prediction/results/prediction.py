@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from typing_extensions import override
 
+from rehearsal.simulator.planning.node_devices import mean_peak
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.kinds import Kind
 from rehearsal.simulator.prediction.memory.fit import Fit, fit, peak_interval
@@ -17,7 +18,7 @@ from rehearsal.simulator.prediction.results.metrics import Breakdown, LedgerRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.units import (
     Bytes,
     FlopPerSecond,
@@ -102,9 +103,19 @@ class Prediction:
         return self.job.cluster if self.run is None else self.run.cluster
 
     @property
+    def memory_device(self) -> Device:
+        """The device that `memory` describes: the one closest to running out."""
+        return self.job.cluster.device if self.run is None else self.run.memory_device
+
+    @property
+    def memory_plan(self) -> Plan:
+        """The plan that `memory` describes: one worker's under a relaxed scheme."""
+        return self.job.plan if self.run is None else self.run.memory_plan
+
+    @property
     def fits(self) -> Fit:
         """Whether the fullest device has enough memory, or is close to it."""
-        return fit(self.memory, self.job.cluster.device.memory)
+        return fit(self.memory, self.memory_device.memory)
 
     @property
     def cost(self) -> RunCost | None:
@@ -122,7 +133,7 @@ class Prediction:
     @property
     def device_flop_per_s(self) -> FlopPerSecond:
         """Model FLOP/s of a device, as Megatron-LM and torchtitan print it."""
-        return self.mfu * self.job.cluster.device.peak[self.plan.training.precision]
+        return self.mfu * mean_peak(self.plan)
 
     @property
     def link_bytes(self) -> Floats | None:
@@ -174,6 +185,8 @@ class Prediction:
             "memory_reserved_bytes": self.memory.reserved,
             "memory_states_bytes": self.memory.states,
             "memory": self.memory.parts(),
+            "memory_device": self.memory_device.name,
+            "memory_capacity_bytes": self.memory_device.memory,
             "memory_rank": self.memory_rank,
             "memory_when": self.memory_when,
             **self._remedy(),
@@ -203,7 +216,7 @@ class Prediction:
             return {}
         from rehearsal.simulator.prediction.memory.remedy import remedy  # noqa: PLC0415 - only where it is asked
 
-        nearest = remedy(self.job.plan)
+        nearest = remedy(self.memory_plan)
         if nearest is None:
             return {"remedy": None}
         return {"remedy": {"change": nearest[0], "memory_peak_bytes": nearest[1]}}

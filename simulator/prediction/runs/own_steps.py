@@ -13,6 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rehearsal.simulator.planning.node_devices import (
+    EVEN,
+    node_devices,
+    on_device,
+    straggler_nodes,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.workers import Workers
@@ -27,7 +33,6 @@ from rehearsal.topologies.units import Ratio
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import Place
 
-EVEN = {"cluster.stragglers": None, "cluster.jitter": None, "cluster.pauses": None}
 _INSIDE_WORKERS = {"algorithm", "overlap", "bucket"}
 _OF_ADAPTERS = frozenset({"link", "adapters_per_node", "bandwidth", "latency"})
 
@@ -110,20 +115,26 @@ def slowdowns(
         step: its prediction.
         predict: what predicts steps.
     """
-    found = [1.0] * cluster.nodes
-    free = list(range(cluster.nodes))  # the last of them stand for a share
-    for each in cluster.stragglers:
-        nodes = each.nodes or free[-max(round((each.share or 0) * cluster.nodes), 1) :]
-        free = [node for node in free if node not in nodes]
-        ratio = each.slowdown
-        if each.device is not None:
-            other = predict(
-                replace(own, plan=own.plan.replace({"cluster.device": each.device}))
-            )
-            ratio *= own_time(other) / own_time(step)
+    names = node_devices(cluster)
+    ratios = {cluster.device: 1.0}
+    for name in set(names).difference(ratios):
+        other = predict(replace(own, plan=on_device(own.plan, name)))
+        ratios[name] = own_time(other) / own_time(step)
+    found = [ratios[name] for name in names]
+    for each, nodes in straggler_nodes(cluster):
         for node in nodes:
-            found[node] = ratio
+            found[node] = each.slowdown * ratios[names[node]]
     return tuple(found)
+
+
+def configured_like(steps: list[OwnStep], mixed: Plan) -> list[OwnStep]:
+    """Workers' steps with the memory settings chosen for their heterogeneous nodes."""
+    name = mixed.cluster.device
+    changed = {
+        each: replace(each, plan=on_device(each.plan, name, like=mixed))
+        for each in set(steps)
+    }
+    return [changed[each] for each in steps]
 
 
 def worker_plan(plan: Plan, workers: Workers, *, has_optimizer: bool) -> Plan:

@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbors import Graph, spectral_gap
 from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.units import Bytes, Count, PerSecond, Ratio, Seconds
 
 if TYPE_CHECKING:
@@ -60,6 +60,8 @@ class RunRecord:
     Fields:
         plan, cluster: of the whole run.
         workers: how they lie on the nodes.
+        memory_plan: of the worker that is closest to running out of memory.
+        memory_device: the device on which it is.
         step_time_s: of a worker's own step [s].
         paces: what each worker does in a second.
         staleness: of each worker's gradients.
@@ -76,6 +78,8 @@ class RunRecord:
     plan: Plan
     cluster: Cluster
     workers: Workers
+    memory_plan: Plan
+    memory_device: Device
     step_time_s: Seconds
     paces: tuple[Pace, ...]
     staleness: tuple[Counter[int], ...]

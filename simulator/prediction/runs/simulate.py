@@ -6,16 +6,25 @@ from collections.abc import Sequence
 from dataclasses import astuple, fields, replace
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.planning.node_devices import (
+    has_other_devices,
+    mean_peak,
+    with_smallest_devices,
+)
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.planning.workers import threads_on, workers_on
 from rehearsal.simulator.prediction.intervals.published import step_interval
+from rehearsal.simulator.prediction.memory.devices import DevicePeak, fullest_device
+from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.memory.parts import Peak
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.runs.exchanged import exchanged, periods_of
 from rehearsal.simulator.prediction.runs.own_steps import (
     Predictor,
     common_steps,
+    configured_like,
     separate_steps,
     slowdowns,
 )
@@ -50,7 +59,7 @@ def simulate_run(
     """
     setting = setting_of(plan, engine=engine, seed=seed, profile=profile)
     scheme = SCHEMES[plan.synchronization.scheme](setting)
-    return _result(setting, scheme, scheme.simulate())
+    return _result(setting, scheme, scheme.simulate(), profile)
 
 
 def setting_of(
@@ -70,6 +79,8 @@ def setting_of(
     if is_relaxed:
         has_optimizer = scheme_type.has_optimizer
         own = separate_steps(plan, workers, predict, has_optimizer=has_optimizer)
+    if has_other_devices(plan.cluster):
+        own = configured_like(own, _mixed_worker(plan, own[0].plan))
     steps = {each: predict(each) for each in dict.fromkeys(own)}
     return Setting(
         plan=plan,
@@ -79,6 +90,25 @@ def setting_of(
         seed=seed,
         slowdowns=slowdowns(plan.cluster, own[0], steps[own[0]], predict),
     )
+
+
+def _mixed_worker(plan: Plan, worker: Plan) -> Plan:
+    """Plan of a worker on the devices that limit its memory, with defaults resolved."""
+    if plan.synchronization.scheme not in RELAXED:
+        return with_micro_batches(plan)
+    return with_micro_batches(with_smallest_devices(worker, plan.cluster))
+
+
+def _fullest(setting: Setting, profile: Profile | None) -> tuple[Plan, DevicePeak]:
+    """Plan of the worker that is closest to running out of memory, and its peak."""
+    step = setting.step
+    own = Peak(step.memory, step.memory_rank, step.memory_when)
+    if not has_other_devices(setting.plan.cluster):
+        return step.job.plan, DevicePeak(own, setting.cluster.device)
+    worker = _mixed_worker(setting.plan, step.job.plan)
+    found = fullest_device(worker, profile)
+    # Only a worker's own prediction counts the buffers of its HOGWILD! threads.
+    return worker, found if step.run is None else found._replace(peak=own)
 
 
 def _shared_memory(profile: Profile, device: Device) -> Profile:
@@ -93,16 +123,21 @@ def _shared_memory(profile: Profile, device: Device) -> Profile:
     )
 
 
-def _result(setting: Setting, scheme: Scheme, run: Run) -> Prediction:
+def _result(
+    setting: Setting, scheme: Scheme, run: Run, profile: Profile | None
+) -> Prediction:
     """Prediction of one step of a worker, turned into that of all of them."""
     step, plan = setting.step, setting.plan
     paces = run.paces
     steps_per_s = sum(pace.steps for pace in paces)
     lost = sum(pace.lost for pace in paces) / steps_per_s
+    worker, (peak, device) = _fullest(setting, profile)
     record = RunRecord(
         plan=plan,
         cluster=setting.cluster,
         workers=setting.workers,
+        memory_plan=worker,
+        memory_device=device,
         step_time_s=step.step_time_s,
         paces=paces,
         staleness=tuple(worker.staleness for worker in run.workers),
@@ -120,19 +155,22 @@ def _result(setting: Setting, scheme: Scheme, run: Run) -> Prediction:
     work = setting.steps_per_batch / setting.workers.count * setting.keys.support
     interval = step_interval(plan, step.job, lambda: step.breakdown)
     kept = scheme.device_bytes + setting.error_bytes
-    memory = replace(step.memory, buffers=step.memory.buffers + kept)
-    fits = memory.total <= setting.cluster.device.memory
+    memory = replace(peak.parts, buffers=peak.parts.buffers + kept)
+    fits = memory.total <= device.memory
+    peaks = setting.cluster.device.peak[plan.training.precision] / mean_peak(plan)
     return replace(
         step,
         status="completed" if fits else "out_of_memory",
         step_time_s=step_time,
         samples_per_s=plan.batch.global_ / step_time,
         tokens_per_s=plan.batch.global_ * step.job.model.tokens_per_sample / step_time,
-        mfu=step.mfu * speed * work,
-        hfu=step.hfu * speed * work,
+        mfu=step.mfu * speed * work * peaks,
+        hfu=step.hfu * speed * work * peaks,
         world_size=plan.world_size,
         memory_peak_bytes=memory.total,
         memory=memory,
+        memory_rank=peak.rank,
+        memory_when=peak.when,
         breakdown=_breakdown(setting.steps, record, step_time),
         interval_s=interval.around(step_time),
         interval_kind=interval.kind,

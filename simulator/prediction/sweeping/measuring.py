@@ -23,5 +23,5 @@ def measured(plan: Plan, engine: Engine) -> Measures:
         mfu=result.mfu,
         breakdown=result.breakdown,
         memory_peak_bytes=result.memory_peak_bytes,
-        memory_capacity_bytes=result.job.cluster.device.memory,
+        memory_capacity_bytes=result.memory_device.memory,
     )
