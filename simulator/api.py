@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from rehearsal.simulator.output.reporting.frames import data_frame
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.unread import Unread
@@ -91,7 +92,7 @@ def simulate(  # noqa: PLR0913 - a plan, and five options
     prediction = predict(
         plan if isinstance(plan, Plan) else Plan.load(plan),
         engine=engine,
-        seed=seed,
+        seed=builtin(seed),
         is_folded=is_folded,
         is_expanded=is_expanded,
         profile=profile,

@@ -54,7 +54,7 @@ def test_blocks_are_computed_again_only_where_they_do_not_fit():
 
     assert changed.parallelism.recompute == "full"
     assert with_micro_batches(small).parallelism.recompute == "none"
-    assert any("activations do not fit" in note for note in plan_notes(changed, ""))
+    assert any("room for activations" in note for note in plan_notes(changed, ""))
     assert "recompute = " not in changed.dump()
 
 

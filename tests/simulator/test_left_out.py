@@ -128,22 +128,33 @@ def test_replicas_divide_states_that_do_not_fit_unless_told(mesh, stage):
     assert Plan.from_mapping(tomllib.loads(settled.dump())) == plan
 
 
-def test_states_are_divided_in_each_node_where_that_is_enough():
-    few = {"device": "h100", "nodes": 4, "devices_per_node": 8}
+@pytest.mark.parametrize(
+    ("model", "link", "shard"),
+    [
+        ("llama3-8b", "ethernet-100", 8),
+        ("llama3-8b", "infiniband-ndr", 32),
+        ("llama3-70b", "ethernet-100", 32),
+    ],
+)
+def test_states_are_sharded_in_each_node_where_that_fits_and_is_faster(
+    model, link, shard
+):
+    network = {"link": link, "adapters_per_node": 8}
+    few = {"device": "h100", "nodes": 4, "devices_per_node": 8, "network": network}
+    plan = plan_of(model={"name": model}, parallelism={}, cluster=few)
 
-    shards = [
-        simulate(plan_of(model=model, parallelism={}, cluster=few)).job.plan
-        for model in ({"name": "llama3-8b"}, {"name": "llama3-70b"})
-    ]
+    result = simulate(plan)
+    other = simulate(plan.replace({"parallelism": {"zero": 3, "shard": 40 - shard}}))
 
-    assert [plan.parallelism.shard for plan in shards] == [8, 32]
+    assert result.plan.parallelism.shard == shard
+    assert other.status != "completed" or other.step_time_s > result.step_time_s
 
 
 def test_a_scaling_curve_says_what_was_taken():
     lines = scale(plan_of(parallelism={}), {"cluster.nodes": [2, 8]}).text()
     text = " ".join(lines.split())  # they are as wide as a terminal
 
-    assert "parallelism.zero = 3 in each node, as whole states do not fit" in text
+    assert "parallelism.zero = 3, the fastest layout that fits" in text
     assert "nvlink-4 in a node; 8 x infiniband-ndr on each" in text
 
 

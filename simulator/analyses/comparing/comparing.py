@@ -13,6 +13,7 @@ from rehearsal.simulator.analyses.comparing.comparison import (
 from rehearsal.simulator.analyses.comparing.differences import (
     Change,
     between,
+    comparable,
     differences,
 )
 from rehearsal.simulator.analyses.comparing.shares import Numbers, num_orders, shares
@@ -40,8 +41,9 @@ def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
     Raises:
         Infeasible: one of the plans cannot run.
     """
-    changed = differences(first, second)
-    outcomes = _Outcomes(first, second, changed, engine)
+    written = comparable(first, second)
+    changed = differences(*written)
+    outcomes = _Outcomes(*written, changed, engine)
     groups, parts = _attributed([(key,) for key in changed], outcomes)
     return Comparison(
         first=first,

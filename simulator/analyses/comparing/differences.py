@@ -6,9 +6,19 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.micro_batch import (
+    automatic_values,
+    with_micro_batches,
+)
 
 _SAYS_NOTHING = {"title", "description", "expect"}
 _DERIVED = "parallelism.data"  # of the other degrees and the devices
+_AUTOMATIC = {
+    "batch.micro": ("parallelism.zero", "parallelism.shard", "parallelism.recompute"),
+    "parallelism.zero": ("parallelism.shard",),
+    "parallelism.recompute": (),
+}
+"""Keys with automatic defaults, and the keys that are chosen along with each."""
 
 
 class Change(NamedTuple):
@@ -24,6 +34,30 @@ class Change(NamedTuple):
     given: Any
 
 
+def comparable(first: Plan, second: Plan) -> tuple[Plan, Plan]:
+    """Both plans, each with its automatic defaults written where the other has a value.
+
+    A written value is thus compared with the one that the other plan is predicted with.
+    """
+
+    def pinned(plan: Plan, other: Plan) -> Plan:
+        keys = {
+            each
+            for key, along in _AUTOMATIC.items()
+            if _is_written(other, key) and not _is_written(plan, key)
+            for each in (key, *along)
+        }
+        values = {k: v for k, v in automatic_values(plan).items() if k in keys}
+        return plan.replace(values) if values else plan
+
+    return pinned(first, second), pinned(second, first)
+
+
+def _is_written(plan: Plan, key: str) -> bool:
+    table, name = key.split(".")
+    return name in getattr(plan, table).model_fields_set
+
+
 def differences(first: Plan, second: Plan) -> dict[str, Change]:
     """Dotted keys that have other values.
 
@@ -36,7 +70,8 @@ def differences(first: Plan, second: Plan) -> dict[str, Change]:
         for plan in (first, second)
     )
     meant = [
-        plan.model_dump(by_alias=True, exclude_none=True) for plan in (first, second)
+        with_micro_batches(plan).model_dump(by_alias=True, exclude_none=True)
+        for plan in (first, second)
     ]
     changes = {
         key: Change(_at(meant[0], key), _at(meant[1], key), given)

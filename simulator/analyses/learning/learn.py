@@ -19,6 +19,7 @@ from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS, unco
 from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.runs.history import History
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
@@ -71,7 +72,8 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
     if isinstance(plans, Plan | str | os.PathLike):
         plans = [plans]
     loaded = [each if isinstance(each, Plan) else Plan.load(each) for each in plans]
-    keys = over or {}
+    keys = builtin(over) or {}
+    target, rates, batches, batch, seed = builtin((target, rates, batches, batch, seed))
     settings = [dict(zip(keys, each, strict=True)) for each in product(*keys.values())]
     faults = [fault for plan in loaded for fault in uncovered(plan)]
     if faults:

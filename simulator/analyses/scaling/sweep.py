@@ -14,6 +14,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import left_out
 from rehearsal.simulator.planning.tables.index import plan_keys
 from rehearsal.simulator.planning.text.hints import unknown_path
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.points import Point, described
@@ -108,6 +109,7 @@ def combinations(over: Over, *, weak: bool = False) -> list[dict[str, Any]]:
     Raises:
         PlanError: a key that no plan has, or one without values.
     """
+    over = builtin(over)
     if faults := list(_faults(over, weak=weak)):
         raise PlanError(faults, "the request")
     together = {(k,) if isinstance(k, str) else k: v for k, v in over.items()}

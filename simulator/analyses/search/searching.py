@@ -26,6 +26,7 @@ from rehearsal.simulator.analyses.search.request import Objective, Request, make
 from rehearsal.simulator.analyses.search.split import Split, split_of
 from rehearsal.simulator.analyses.search.whole_run import is_within, nearest
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.points import Point, described
@@ -74,6 +75,7 @@ def search(  # noqa: PLR0913 - a plan, what is wanted, and where
     >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
     """
     plan = with_micro_batches(plan)
+    nodes, keep, margin, within = builtin((nodes, keep, margin, within))
     request = make_request(plan, objective, nodes, keep, margin, within)
     own_split = split_of(plan)
     left_out: Counter[str] = Counter()

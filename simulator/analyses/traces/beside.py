@@ -15,6 +15,7 @@ from rehearsal.simulator.analyses.traces.step import TracedStep
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -106,7 +107,7 @@ def compare_trace(
     Raises:
         PlanError: the file is no such trace.
     """
-    traced = read_trace(trace, num_steps)
+    traced = read_trace(trace, builtin(num_steps))
     return TraceComparison(traced, simulate(plan, engine=engine))
 
 

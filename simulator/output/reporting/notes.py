@@ -89,7 +89,7 @@ def left_out_notes(*plans: Plan) -> list[str]:
     if micro:
         sizes = dict.fromkeys((min(micro), max(micro)))
         sizes_text = " to ".join(map(str, sizes))
-        taken.append(f"micro-batches of {sizes_text}, the largest that fit if any do")
+        taken.append(f"micro-batches of {sizes_text}, chosen for speed and memory")
     taken += dict.fromkeys(text for plan in plans for text in _taken(plan))
     return [f"left out of the plan, and taken as usual: {'; '.join(taken)}"] * bool(
         taken
@@ -101,10 +101,10 @@ def _taken(plan: Plan) -> Iterator[str]:
     mesh, cluster, network = plan.parallelism, plan.cluster, plan.cluster.network
     if mesh.zero and not ("zero" in mesh.model_fields_set or plan.training.library):
         where = " in each node" if mesh.shard < mesh.replicas else ""
-        yield f"parallelism.zero = {mesh.zero}{where}, as whole states do not fit"
+        yield f"parallelism.zero = {mesh.zero}{where}, the fastest layout that fits"
     has_file = cluster.topology_file is not None
     if _recomputes_to_fit(plan):
-        yield 'parallelism.recompute = "full", as activations do not fit'
+        yield 'parallelism.recompute = "full", to make room for activations'
     if cluster.fabric and not has_file and "fabric" not in cluster.model_fields_set:
         yield f"{cluster.fabric} in a node"
     if (

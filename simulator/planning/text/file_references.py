@@ -8,10 +8,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from rehearsal.topologies.profile_file import is_file_name
+from rehearsal.topologies.profile_file import is_file_name, tables_of
+from rehearsal.topologies.text_files import decoded, read_bytes
 
 Tables = dict[str, Any]
 _Change = Callable[[str], str]
+_LARGEST = "100 MB"  # more than any reader of these files accepts
+_DEEPEST = 4  # files that name files; bounds a cycle
 
 
 def anchored(mapping: Mapping[str, Any], folder: Path) -> Tables:
@@ -29,8 +32,8 @@ def fingerprinted(tables: Mapping[str, Any]) -> Tables:
     return _replaced(tables, _digest)
 
 
-def has_files(tables: Mapping[str, Any]) -> bool:
-    """Whether part of what tables say is in files, which may change."""
+def file_names(tables: Mapping[str, Any]) -> list[str]:
+    """Files that a plan's tables name."""
     names: list[str] = []
 
     def note(name: str) -> str:
@@ -38,14 +41,36 @@ def has_files(tables: Mapping[str, Any]) -> bool:
         return name
 
     _replaced(tables, note)
-    return bool(names)
+    return names
 
 
-def _digest(name: str) -> str:
+def has_files(tables: Mapping[str, Any]) -> bool:
+    """Whether part of what tables say is in files, which may change."""
+    return bool(file_names(tables))
+
+
+def _digest(name: str, depth: int = 0) -> str:
+    """SHA-256 of a file and of those that it names; its name if it is unreadable."""
     try:
-        return hashlib.sha256(Path(name).read_bytes()).hexdigest()
+        content = read_bytes(Path(name), _LARGEST)
     except (OSError, ValueError):
         return name
+    digest = hashlib.sha256(content)
+    if depth < _DEEPEST and is_file_name(name):
+        for inner in _named_in(content, Path(name).parent):
+            digest.update(_digest(inner, depth + 1).encode())
+    return digest.hexdigest()
+
+
+def _named_in(content: bytes, folder: Path) -> list[str]:
+    """Files that a profile (its base) or the plan of a background job names."""
+    try:
+        tables = tables_of(decoded(content))
+    except (ValueError, RecursionError):
+        return []
+    base = str(tables.get("base"))
+    names = file_names(anchored(tables, folder))
+    return [*dict.fromkeys(names), *[base] * is_file_name(base)]
 
 
 def _replaced(mapping: Mapping[str, Any], change: _Change) -> Tables:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.tables.value_types import shown
+from rehearsal.simulator.planning.text.python_values import builtin
 
 
 class Override(NamedTuple):
@@ -53,7 +54,8 @@ def parse_override(text: str, option: str = "--set") -> Override:
 
 def overrides_from(values: Mapping[str, Any]) -> list[Override]:
     """Overrides given as dotted keys in Python or in a score file."""
-    return [Override(k, v, f"override {k}={shown(v)}") for k, v in values.items()]
+    pairs = builtin(values).items()
+    return [Override(k, v, f"override {k}={shown(v)}") for k, v in pairs]
 
 
 def overridden(

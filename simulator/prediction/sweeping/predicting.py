@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from rehearsal.simulator.engines.graph import DeadlockError
 from rehearsal.simulator.errors import Fault, PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
+from rehearsal.simulator.planning.text.overrides import overridden, overrides_from
 from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -66,7 +68,7 @@ class Predictions:
         is_open: bool = False,
     ) -> Iterator[tuple[int, Point]]:
         """Position and answer of each question, as they come; see `Cores.each`."""
-        names = [json.dumps([q.engine, q.changes], default=repr) for q in questions]
+        names = [_name(question) for question in questions]
         unknown = []
         for index, question in enumerate(questions):
             if (found := self._kept.get(names[index])) is None:
@@ -80,6 +82,13 @@ class Predictions:
             index = unknown[place]
             self._kept.put(names[index], _plain(point))
             yield index, point
+
+
+def _name(question: Question) -> str:
+    """Cache key of a point: its changes, and the content of the files they name."""
+    tables, _ = overridden({}, overrides_from(question.changes))
+    files = fingerprinted(tables) if has_files(tables) else None
+    return json.dumps([question.engine, question.changes, files], default=repr)
 
 
 def answered(question: Question) -> Point:
