@@ -119,7 +119,10 @@ def load_profile(name: str) -> Profile:
         return named_profile(name)
     path = Path(name)
     try:
-        return _of_text(path.stem, decoded(read_bytes(path, LARGEST)))
+        text = decoded(read_bytes(path, LARGEST))
+        # A base in a file of its own may have changed although this text has not.
+        has_base_file = is_file_name(str(tables_of(text).get("base")))
+        return (_of_text.__wrapped__ if has_base_file else _of_text)(path.stem, text)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     except KeyError as error:
