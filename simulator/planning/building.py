@@ -24,16 +24,14 @@ from rehearsal.simulator.planning.tables.index import (
     TrainingSection,
 )
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.text_files import decoded
-from rehearsal.topologies.units import parse_quantity
+from rehearsal.topologies.text_files import TooLarge, decoded, read_bytes
 
 _DIMENSIONS = tuple(
     name
     for name in ModelSection.model_fields
     if name not in {"name", "family", "file", "adapter_rank", "adapter_matrices"}
 )
-_LARGEST_TEXT = "1 MB"
-_LARGEST = int(parse_quantity(_LARGEST_TEXT, "B"))
+_LARGEST = "1 MB"
 
 
 def build_model(section: ModelSection) -> Model:
@@ -120,13 +118,12 @@ def _content(file: str) -> str:
     """Text of a network's file."""
     name = Path(file).name
     try:
-        with Path(file).open("rb") as opened:
-            content = opened.read(_LARGEST + 1)
+        content = read_bytes(Path(file), _LARGEST)
+    except TooLarge:
+        raise ValueError(f"file: {name} is larger than {_LARGEST}") from None
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise ValueError(f"file: {name} cannot be read: {reason}") from None
-    if len(content) > _LARGEST:
-        raise ValueError(f"file: {name} is larger than {_LARGEST_TEXT}")
     try:
         return decoded(content)
     except UnicodeDecodeError:

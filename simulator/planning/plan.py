@@ -120,6 +120,48 @@ class Plan(PlanFile):
         """Micro-batches that a replica processes in one step [1]."""
         return self.batch.global_ // (self.batch.micro * self.parallelism.data)
 
+    @property
+    def automatic_keys(self) -> frozenset[str]:
+        """Omitted keys whose values a prediction chooses for the device's memory.
+
+        Writing such a key, even with its default value, can change the answer.
+        """
+        mesh, library = self.parallelism, self.training.library
+        is_sized = "micro" not in self.batch.model_fields_set
+        is_open = {
+            "batch.micro": True,
+            "training.gradient_precision": is_sized,
+            "parallelism.zero": is_sized
+            and mesh.zero == 0
+            and mesh.replicas > 1
+            and library is None
+            and self.synchronization.scheme == "all-reduce",
+            "parallelism.recompute": library is not None
+            and mesh.recompute == "none"
+            and not mesh.layers,
+        }
+        return frozenset(k for k in is_open if is_open[k] and not self.is_written(k))
+
+    def is_written(self, key: str) -> bool:
+        """Whether the plan gives a dotted key itself."""
+        table: Any = self
+        *path, name = key.split(".")
+        for part in path:
+            table = getattr(table, part)
+        return table is not None and name in table.model_fields_set
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        """Whether both have the same values and leave the same ones automatic."""
+        if not isinstance(other, Plan):
+            return NotImplemented
+        return vars(self) == vars(other) and self.automatic_keys == other.automatic_keys
+
+    @override
+    def __hash__(self) -> int:
+        """Hash of the values."""
+        return hash(tuple(vars(self).values()))
+
     def with_micro_batches(self, size: int) -> Self:
         """A plan with micro-batches of another size, which still count as left out."""
         batch = with_size(self.batch, size)
@@ -226,6 +268,7 @@ class Plan(PlanFile):
             ("synchronization", "algorithm"),
             ("cluster", "fabric"),
             ("cluster", "network"),
+            *(key.split(".") for key in self.automatic_keys),
             *(key.split(".") for key in library_defaults(dict(self))),
         ):
             if key not in getattr(self, section).model_fields_set:

@@ -7,13 +7,17 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.tables.index import TEXTS, plan_keys
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.text.dumping import without_empty
-from rehearsal.simulator.planning.text.file_references import anchored, has_files
+from rehearsal.simulator.planning.text.file_references import (
+    anchored,
+    has_files,
+    held_files,
+)
 from rehearsal.simulator.planning.text.hints import unknown_path
 from rehearsal.simulator.planning.text.overrides import (
     Override,
@@ -21,12 +25,14 @@ from rehearsal.simulator.planning.text.overrides import (
     overrides_from,
     parse_override,
 )
+from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.planning.text.reading import (
     Kind,
     located,
     read_mapping,
     read_sections,
 )
+from rehearsal.topologies.text_files import HeldFile, from_disk
 
 
 class PlanFile(SettledSection):
@@ -41,6 +47,7 @@ class PlanFile(SettledSection):
     # attribute, a slot is neither compared nor passed on to an updated copy.
     __slots__ = ("read_tables",)
 
+    _files: tuple[HeldFile, ...] = PrivateAttr(default=())
     kind: ClassVar[Kind]
     title: str = Field(default="", description="What the reports are headed with.")
     description: str = Field(default="", description="What the plan is for.")
@@ -71,7 +78,8 @@ class PlanFile(SettledSection):
     ) -> Self:
         """Plan in a file that was read already; `content` is what its text says."""
         try:
-            return cls._read(anchored(content, Path(path).parent), requests)
+            with from_disk():
+                return cls._read(anchored(content, Path(path).parent), requests)
         except PlanError as error:
             faults = located(error.faults, text)
             raise PlanError(faults, os.fspath(path)) from None
@@ -89,15 +97,18 @@ class PlanFile(SettledSection):
         Raises:
             PlanError: with every fault.
         """
-        return cls._read(mapping, overrides_from(overrides or {}))
+        with from_disk():
+            return cls._read(builtin(mapping), overrides_from(overrides or {}))
 
     @classmethod
     def _read(cls, mapping: Mapping[str, Any], requests: list[Override]) -> Self:
         sections = read_sections(mapping, requests, cls.kind)
         try:
-            return cls(**sections)
+            plan = cls(**sections)
         except PlanError as error:
             raise PlanError(given_by(requests, error.faults)) from None
+        plan._files = held_files(plan.model_dump(exclude_unset=True))
+        return plan
 
     def replace(self, overrides: Mapping[str, Any] | None = None, **named: Any) -> Self:
         """A plan with other values, by dotted key; None takes a key out.
@@ -129,7 +140,7 @@ class PlanFile(SettledSection):
                 faults.append(unknown_path(name))
         if faults:
             raise PlanError(faults, "the request")
-        return self.from_mapping(self._given_but(changes), changes)
+        return self._read(self._given_but(changes), overrides_from(changes))
 
     def _given_but(self, changes: Iterable[str]) -> dict[str, Any]:
         """What the plan gives; tables as they are where no change is in them.

@@ -1,12 +1,17 @@
 """The same plan gives the same answer, however it reaches the simulator."""
 
+import gc
 import json
+import pickle
+import random
+import tomllib
 
 import numpy as np
 import pytest
 
-from rehearsal import Plan, learn, scale, search, simulate
+from rehearsal import Plan, PlanError, learn, scale, search, simulate
 from rehearsal.simulator.prediction.sweeping import kept
+from tests.conftest import forget
 
 TABLES = {
     "model": {"name": "gpt2"},
@@ -107,6 +112,73 @@ def test_a_sweep_reads_the_edited_base_of_a_profile_again(tmp_path):
     assert times[0] < times[1]
 
 
+@pytest.mark.parametrize("kind", FILES)
+def test_a_plan_outlives_its_files(kind, tmp_path):
+    path = tmp_path / FILES[kind][1]
+    path.write_text(FILES[kind][2])
+    plan = plan_with(kind, path)
+    before, unread = simulate(plan).to_json(), simulate(plan)
+    smaller = simulate(plan.replace(micro=2)).to_json()
+
+    path.unlink()
+
+    assert unread.to_json() == simulate(plan).to_json() == before
+    assert simulate(plan.replace(micro=2)).to_json() == smaller
+    with pytest.raises(PlanError, match=path.name):
+        plan_with(kind, path)
+    stored = pickle.dumps(plan)
+    del plan, unread
+    forget()
+    gc.collect()
+    assert simulate(pickle.loads(stored)).to_json() == before
+
+
+def sparse_plan(seed):
+    """A plan that leaves most keys to defaults, which may depend on one another."""
+    pick = random.Random(seed).choice
+    choices = {
+        "model.name": ["gpt2", "llama3-8b", "llama2-7b", "resnet50"],
+        "batch.micro": [None, None, 1, 4],
+        "cluster.device": ["a100-sxm4-40gb", "h100-sxm5-80gb"],
+        "cluster.nodes": [1, 2],
+        "cluster.devices_per_node": [1, 8],
+        "cluster.network.link": [None, "infiniband-hdr"],
+        "training.library": [None, None, "fsdp", "deepspeed", "megatron-lm", "ddp"],
+        "parallelism.zero": [None, None, 0, 1],
+        "parallelism.recompute": [None, None, "none"],
+    }
+    picked = {key: pick(values) for key, values in choices.items()}
+    written = {key: value for key, value in picked.items() if value is not None}
+    return Plan.from_mapping({"batch": {"global": 64}}, written)
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_a_dump_predicts_the_same(seed):
+    plan = sparse_plan(seed)
+    result = simulate(plan)
+    for dumped in (plan, result.plan):
+        again = Plan.from_mapping(tomllib.loads(dumped.dump()))
+        assert again == plan
+        assert simulate(again).to_json() == result.to_json()
+
+
+@pytest.mark.parametrize(
+    ("library", "micro", "key", "default"),
+    [
+        (None, None, "parallelism.zero", 0),
+        (None, None, "batch.micro", 4),
+        ("fsdp", 4, "parallelism.recompute", "none"),
+    ],
+)
+def test_plans_that_predict_differently_are_not_equal(library, micro, key, default):
+    changes = {"name": "llama3-8b", "library": library, "micro": micro}
+    plan = Plan.from_mapping(TABLES).replace(nodes=2, devices_per_node=8, **changes)
+    written = plan.replace({key: default})
+    assert written.model_dump() == plan.model_dump()
+    assert simulate(written).step_time_s != simulate(plan).step_time_s
+    assert written != plan
+
+
 def test_numpy_values_in_a_plan():
     plan = Plan.from_mapping(TABLES)
     values = {
@@ -120,6 +192,8 @@ def test_numpy_values_in_a_plan():
     }
     plain = json.loads(json.dumps(values, default=lambda value: value.tolist()))
     assert plan.replace(values).dump() == plan.replace(plain).dump()
+    batch = {"global": np.int64(64), "micro": np.int8(4)}
+    assert Plan.from_mapping({**TABLES, "batch": batch}) == plan
     assert plan.replace(nodes=np.int32(2)) == plan.replace(nodes=2)
 
 

@@ -44,18 +44,13 @@ def comparable(first: Plan, second: Plan) -> tuple[Plan, Plan]:
         keys = {
             each
             for key, along in _AUTOMATIC.items()
-            if _is_written(other, key) and not _is_written(plan, key)
+            if other.is_written(key) and not plan.is_written(key)
             for each in (key, *along)
         }
         values = {k: v for k, v in automatic_values(plan).items() if k in keys}
         return plan.replace(values) if values else plan
 
     return pinned(first, second), pinned(second, first)
-
-
-def _is_written(plan: Plan, key: str) -> bool:
-    table, name = key.split(".")
-    return name in getattr(plan, table).model_fields_set
 
 
 def differences(first: Plan, second: Plan) -> dict[str, Change]:

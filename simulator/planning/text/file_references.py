@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from rehearsal.topologies.profile_file import is_file_name, tables_of
-from rehearsal.topologies.text_files import decoded, read_bytes
+from rehearsal.topologies.text_files import HeldFile, decoded, hold, read_bytes
 
 Tables = dict[str, Any]
 _Change = Callable[[str], str]
@@ -47,6 +48,15 @@ def file_names(tables: Mapping[str, Any]) -> list[str]:
 def has_files(tables: Mapping[str, Any]) -> bool:
     """Whether part of what tables say is in files, which may change."""
     return bool(file_names(tables))
+
+
+def held_files(tables: Mapping[str, Any]) -> tuple[HeldFile, ...]:
+    """The files that tables name, kept readable even if they are deleted."""
+    held = []
+    for name in file_names(tables):
+        with suppress(OSError, ValueError):
+            held.append(hold(Path(name), _LARGEST))
+    return tuple(held)
 
 
 def _digest(name: str, depth: int = 0) -> str:

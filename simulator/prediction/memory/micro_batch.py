@@ -93,7 +93,7 @@ def _memory_savers(plan: Plan) -> Iterator[Plan]:
     if _may_recompute(plan):
         with suppress(PlanError):
             yield plan.with_recomputation()
-    if not _may_shard(plan):
+    if "parallelism.zero" not in plan.automatic_keys:
         return
     layouts: list[tuple[int, int | None]] = [(1 if mesh.pipeline > 1 else 3, None)]
     if mesh.degrees.plane * mesh.pipeline == mesh.data > per_node > 1:
@@ -145,27 +145,9 @@ def _recomputed_if_needed(plan: Plan) -> Plan:
     return plan if _is_too_large(again) else again
 
 
-def _may_shard(plan: Plan) -> bool:
-    """Whether a plan leaves open how its replicas hold model states."""
-    mesh = plan.parallelism
-    return (
-        mesh.replicas > 1
-        and "zero" not in mesh.model_fields_set
-        and plan.training.library is None
-        and plan.synchronization.scheme == "all-reduce"
-    )
-
-
 def _may_recompute(plan: Plan) -> bool:
-    """Whether a plan leaves recomputation to its library."""
-    mesh = plan.parallelism
-    return (
-        plan.training.library is not None
-        and mesh.recompute == "none"
-        and "recompute" not in mesh.model_fields_set
-        and not mesh.layers
-        and plan.build_model().attention != "none"
-    )
+    is_open = "parallelism.recompute" in plan.automatic_keys
+    return is_open and plan.build_model().attention != "none"
 
 
 def _is_small(plan: Plan) -> bool:
