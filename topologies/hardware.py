@@ -89,6 +89,8 @@ class Link:
             direction and over all of them; infinite where adapters do it [B/s].
         collective_rate: what NCCL gets through one of them, per direction, where
             several devices of a host take part; infinite if that is no limit [B/s].
+        slot_rate: what the PCIe slots of a node's GPUs carry to all of its NICs, per
+            direction; infinite if that is no limit [B/s].
         cables: to neighbours, which have this bandwidth together [1].
         kind: what libraries tell links apart by: `nvlink`, `pcie`, `xgmi`, `ici`,
             `infiniband`, `rdma` over Ethernet and the like, or `tcp`; empty for others.
@@ -109,6 +111,7 @@ class Link:
     rated: BytesPerSecond = 0.0
     copy_rate: BytesPerSecond = float("inf")
     collective_rate: BytesPerSecond = float("inf")
+    slot_rate: BytesPerSecond = float("inf")
     cables: int = 1
     kind: str = ""
     has_sums: bool = True

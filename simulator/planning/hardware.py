@@ -60,9 +60,7 @@ def _cluster(section: ClusterSection, has_grpc: bool) -> Cluster:
     network = _network_link(named, device, section) if named else NO_LINK
     fabric = catalogue.link(section.fabric) if section.fabric else NO_LINK
     fabric = replace(fabric, has_sums=section.switch_sums)
-    has_graph = section.node is not None
-    said = section.peer_to_peer
-    if section.fabric and not has_graph and uses_host_memory(device, fabric, said):
+    if section.fabric and uses_host_memory(device, fabric, section.peer_to_peer):
         fabric = through_host(device)
     if section.backend and not device.is_processor:
         fabric = _between_hosts(section.backend)
@@ -107,7 +105,7 @@ def _network_link(
     slot = catalogue.link(device.host)
     slots = slot.efficiency * slot.bandwidth * cluster.devices_per_node
     bandwidth = min(link.bandwidth, slots / network.adapters_per_node)
-    return replace(link, bandwidth=bandwidth)
+    return replace(link, bandwidth=bandwidth, slot_rate=slots)
 
 
 def _under_grpc(link: Link) -> Link:

@@ -17,6 +17,7 @@ import numpy as np
 
 from rehearsal.simulator.planning.graph_defaults import completed, family_of
 from rehearsal.simulator.planning.hardware import build_cluster
+from rehearsal.simulator.planning.host_memory import HOST_MEMORY, through_host
 from rehearsal.simulator.planning.node_file import NodeFile
 from rehearsal.simulator.planning.tables.cluster import (
     ClusterSection,
@@ -237,29 +238,23 @@ def _build_node(cluster: ClusterSection, rates: Rates, ports: int) -> Node:
     if file:
         return _build_described(cluster, file, rates, rates.network * ports)
     width = rates.network * ports if adapters else _fabric(rates)
+    given = node_parameters(section)
+    if "pcie_bandwidth" in given:
+        given["pcie_bandwidth"] = _between_devices(cluster, given["pcie_bandwidth"])
     return _known_node(
-        section, cluster.devices_per_node, adapters, width, _fabric(rates)
+        section.topology,
+        devices=cluster.devices_per_node,
+        adapters=adapters,
+        adapter_bandwidth=width,
+        bandwidth=_fabric(rates),
+        **given,
     )
 
 
 @lru_cache(maxsize=8)
-def _known_node(
-    section: NodeSection,
-    devices: int,
-    adapters: int,
-    width: BytesPerSecond,
-    fabric: BytesPerSecond,
-) -> Node:
+def _known_node(topology: str, **parameters: Any) -> Node:
     """Inside of a node without a file; ways through it are found once."""
-    return build_node(
-        section.topology,
-        devices=devices,
-        adapters=adapters,
-        adapter_bandwidth=width,
-        bandwidth=fabric,
-        latency=0.0,
-        **node_parameters(section),
-    )
+    return build_node(topology, latency=0.0, **parameters)
 
 
 def _build_described(
@@ -269,9 +264,12 @@ def _build_described(
     given = node_parameters(cluster.node or NodeSection())
     host = catalogue.device(cluster.device).host or file.fabric
     sheet = catalogue.link(host)
-    slot = sheet.efficiency * sheet.bandwidth if file.most else _fabric(rates)
+    is_staged = build_cluster(cluster).fabric.name == HOST_MEMORY
+    is_sheet = file.most or is_staged
+    slot = sheet.efficiency * sheet.bandwidth if is_sheet else _fabric(rates)
     pcie = given.get("pcie_bandwidth", slot)
     bridge = given.get("bridge_bandwidth", pcie)
+    pcie = _between_devices(cluster, pcie)
     widths = Widths(
         nvlink=file.nvlink * _fabric(rates),
         pcie=pcie,
@@ -280,7 +278,19 @@ def _build_described(
         adapter=adapter,
     )
     adapters = cluster.network.adapters_per_node if cluster.network else 0
-    return described(file.inside, adapters, widths, file.most)
+    inside = file.inside
+    if is_staged:  # NCCL_P2P_DISABLE=1 turns NVLink off as well
+        inside = inside._replace(nvlinks=((0,) * inside.devices,) * inside.devices)
+    return described(inside, adapters, widths, file.most)
+
+
+def _between_devices(cluster: ClusterSection, pcie: BytesPerSecond) -> BytesPerSecond:
+    """What a GPU gets of its PCIe link: less if it exchanges through host memory."""
+    device = catalogue.device(cluster.device)
+    said = cluster.peer_to_peer
+    if device.peer_to_peer if said is None else said:
+        return pcie
+    return min(pcie, through_host(device).bandwidth)
 
 
 def build_inside(cluster: ClusterSection) -> Node:

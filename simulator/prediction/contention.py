@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.graph import Graph, Times
 from rehearsal.simulator.engines.mapping.routing import Place, RoutedWorkload
+from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import FluidNetwork
 from rehearsal.simulator.engines.network.background import pulses, stream
 from rehearsal.simulator.engines.network.fair import Flows
@@ -46,27 +47,24 @@ def simulate_contended(
         Infeasible: failed links cut the way of a flow, or of another job.
     """
     background = job.plan.cluster.background
-    per_node = job.cluster.devices_per_node
     tenant = _tenant(job, routed, graph)
     if is_expanded:
         sent = {index: _Expanded(each) for index, each in tenant.sent.items()}
         tenant = Tenant(graph, sent)
-    return _among(tenant, background, routed.builder.router, per_node)
+    return _among(tenant, background, routed.builder)
 
 
 def simulate_row(
     row: Sequence[Traffic],
     background: Iterable[BackgroundSection],
-    router: Router,
-    per_node: int,
+    builder: TrafficBuilder,
 ) -> list[Seconds]:
     """End of each of some collectives that run one after the other [s].
 
     Args:
         row: what they do to the network.
         background: what others send over it.
-        router: of the network.
-        per_node: devices in a node [1].
+        builder: that made the row, on its network.
 
     Raises:
         Infeasible: failed links cut the way of a flow, or of another job.
@@ -84,7 +82,7 @@ def simulate_row(
         host_waits=[False] * count,
     )
     tenant = Tenant(graph, dict(enumerate(row)))
-    return _among(tenant, background, router, per_node).end
+    return _among(tenant, background, builder).end
 
 
 class _Expanded(NamedTuple):
@@ -108,14 +106,15 @@ class _Expanded(NamedTuple):
 def _among(
     tenant: Tenant,
     background: Iterable[BackgroundSection],
-    router: Router,
-    per_node: int,
+    builder: TrafficBuilder,
 ) -> Times:
+    router, per_node = builder.router, builder.hosts.per_node
+    place = Place(router, limits=builder.limits)
     sections = list(background)
     return simulate_shared(
         tenant,
-        router.bandwidth,
-        others=[_other(one, router, per_node) for one in sections if one.plan],
+        builder.limits.on(router).bandwidth,
+        others=[_other(one, place, per_node) for one in sections if one.plan],
         sources=[_source(one, router, per_node) for one in sections if not one.plan],
     )
 
@@ -126,13 +125,13 @@ def _tenant(job: Job, routed: RoutedWorkload, graph: Graph) -> Tenant:
     return Tenant(graph, {i: traffic[op.body] for i, op in ops if op.body in traffic})
 
 
-def _other(section: BackgroundSection, router: Router, per_node: int) -> Tenant:
+def _other(section: BackgroundSection, place: Place, per_node: int) -> Tenant:
     """Another job's step, from its plan's file."""
     assert section.plan is not None
     assert section.first_node is not None
     first = section.first_node * per_node
     plan = with_micro_batches(Plan.load(section.plan))
-    other = prepare(plan, place=Place(router, first))
+    other = prepare(plan, place=place._replace(first=first))
     assert other.routed is not None
     graph = job_graph(other)
     return _tenant(other, other.routed, graph)

@@ -20,7 +20,7 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     maximum,
     where,
 )
-from rehearsal.simulator.pricing.link_fits import adapter_rate, link_fit
+from rehearsal.simulator.pricing.link_fits import adapter_rate, link_fit, node_rate
 from rehearsal.simulator.pricing.placement import Group, group, ranks_per_node
 from rehearsal.simulator.primitives.mesh import Degrees, Span
 from rehearsal.simulator.primitives.workload import Axis
@@ -50,11 +50,10 @@ def exchange_group(
     inside = _inside(span, degrees, per_node)
     stays, leaves = (inside - 1) / (count - 1), (count - inside) / (count - 1)
     network = cluster.network
-    rate = adapter_rate(network, profile) * cluster.adapters_per_node
-    own = min(rate, network.copy_rate) / per_node
+    own = node_rate(cluster, profile, is_collective=True) / per_node
     slowest = maximum(stays / adapter_rate(cluster.fabric, profile), leaves / own)
     hop = where(leaves > 0, link_fit(network, profile).hop, ring.hop)
-    return replace(ring, bandwidth=1 / slowest, hop=hop, lanes=())
+    return replace(ring, bandwidth=1 / slowest, hop=hop, lanes=(), nics=None)
 
 
 def _inside(span: Span, degrees: Degrees, per_node: int) -> Count:

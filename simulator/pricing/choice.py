@@ -298,9 +298,9 @@ def _priced(
             if is_number(is_fitted) and is_fitted:
                 continue
             time = where(is_fitted, NEVER, lasting(each, size, group.place))
-            known.append(
-                found[0]._replace(protocol=each.protocol, time=time, is_expected=True)
-            )
+            latency = lasting(each, 0.0, group.place) if is_number(time) else 0.0
+            way = found[0]._replace(protocol=each.protocol, is_expected=True)
+            known.append(way._replace(time=time, latency=latency))
     return known
 
 

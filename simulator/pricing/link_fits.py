@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.hardware import Link
+from rehearsal.topologies.hardware import Cluster, Link
 from rehearsal.topologies.profile import LinkFit, Profile
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, parse_quantity
 
@@ -80,6 +80,32 @@ def link_fits(link: Link, profile: Profile) -> list[LinkFit]:
 def adapter_rate(link: Link, profile: Profile) -> BytesPerSecond:
     """Bandwidth of one adapter for a long message, its host's copying included."""
     return minimum(long_rate(link_fit(link, profile), link), link.copy_rate)
+
+
+def host_rate(cluster: Cluster, *, is_collective: bool) -> BytesPerSecond:
+    """Most that a node sends, or receives, however fast its cables are [B/s].
+
+    Over TCP, collectives of several GPUs per node get less than a link carries, and
+    those of one GPU per node do not (NVIDIA/nccl#209). NCCL has threads for each NIC,
+    so each is taken to get as much as the single NIC of published nodes.
+
+    Args:
+        cluster: nodes and links.
+        is_collective: false for point-to-point messages and parameter servers.
+    """
+    network = cluster.network
+    rate = minimum(network.copy_rate, network.slot_rate)
+    if not is_collective or cluster.devices_per_node == 1:
+        return rate
+    return minimum(rate, cluster.adapters_per_node * network.collective_rate)
+
+
+def node_rate(
+    cluster: Cluster, profile: Profile, *, is_collective: bool
+) -> BytesPerSecond:
+    """Bandwidth of all NICs of a node in one direction, within `host_rate` [B/s]."""
+    nics = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
+    return minimum(nics, host_rate(cluster, is_collective=is_collective))
 
 
 def connection_rate(link: Link, profile: Profile) -> BytesPerSecond:

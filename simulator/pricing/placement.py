@@ -30,7 +30,12 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     minimum,
     where,
 )
-from rehearsal.simulator.pricing.link_fits import cable_share, link_fits, long_rate
+from rehearsal.simulator.pricing.link_fits import (
+    cable_share,
+    host_rate,
+    link_fits,
+    long_rate,
+)
 from rehearsal.simulator.pricing.nccl.places import place_of, posting_time
 from rehearsal.simulator.pricing.nccl.search import Place
 from rehearsal.simulator.primitives.mesh import Degrees, Span
@@ -104,6 +109,22 @@ class Inside(NamedTuple):
     adding: BytesPerSecond
 
 
+class Nics(NamedTuple):
+    """What the NICs of a node carry for one group, per direction.
+
+    Fields:
+        node: for all of the group's ranks on the node [B/s].
+        rank: for one of them, through its own NICs [B/s].
+        adapters: NICs that are the group's [1].
+        fabric: what a rank sends inside the node, to those NICs as well [B/s].
+    """
+
+    node: BytesPerSecond
+    rank: BytesPerSecond
+    adapters: Count
+    fabric: BytesPerSecond
+
+
 @dataclass(frozen=True, slots=True)
 class Group:
     """The ring of one axis's ranks, under the first protocol of its links.
@@ -121,6 +142,8 @@ class Group:
         lanes: what each protocol gives it; empty where there is only that one, and
             nothing to say of it beside the above.
         backend: MPI library that runs its collectives; empty for that of the devices.
+        nics: its share of a node's NICs; None if it stays in a node, or if `bandwidth`
+            already allows for all ranks sending at once.
     """
 
     num_ranks: Count
@@ -134,6 +157,7 @@ class Group:
     place: Place | None
     lanes: tuple[Lane, ...] = ()
     backend: str = ""
+    nics: Nics | None = None
 
 
 def group(
@@ -182,7 +206,7 @@ def spread_group(
     networks = link_fits(cluster.network, profile)
     reached = cable_share(cluster.fabric, size)
     inside = long_rate(fabrics[0], cluster.fabric)
-    copied = _through_hosts(cluster, axis) / sharing
+    copied = host_rate(cluster, is_collective=axis not in _TRANSFERS) / sharing
     carried = [
         minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks
     ]
@@ -204,6 +228,7 @@ def spread_group(
             for fit, rate in zip(networks, outside, strict=True):
                 hop = _mean_hop(fit, leaving, near)
                 lanes.append(_lane(fit, hop, rate, name, crosses, hosts))
+    own = minimum(carried[0], _own_nics(cluster) * long_rate(network, cluster.network))
     return Group(
         size,
         where(crosses, network.start, fabric.start),
@@ -216,7 +241,13 @@ def spread_group(
         place_of(cluster, size, num_nodes, adapters, carried[0]),
         tuple(lanes),
         cluster.backend,
+        Nics(carried[0], own, adapters, inside) if is_between else None,
     )
+
+
+def _own_nics(cluster: Cluster) -> Count:
+    """NICs that one GPU sends through: one, unless it has several of its own [1]."""
+    return maximum(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
 
 
 def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
@@ -227,22 +258,7 @@ def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
     adapters = cluster.adapters_per_node / sharing
     if axis not in _TRANSFERS:
         return adapters
-    own = cluster.adapters_per_node / cluster.devices_per_node
-    return minimum(adapters, maximum(own, 1.0))
-
-
-def _through_hosts(cluster: Cluster, axis: Axis) -> BytesPerSecond:
-    """What a node's hosts get through its adapters in one direction [B/s].
-
-    Over TCP, collectives of several devices a node get less than a link carries, and
-    those of one device a node do not (NVIDIA/nccl#209). NCCL has threads for each
-    adapter, so each is taken to get as much as the only one of published nodes.
-    """
-    network = cluster.network
-    if axis in _TRANSFERS or cluster.devices_per_node == 1:
-        return network.copy_rate
-    own = cluster.adapters_per_node * network.collective_rate
-    return minimum(network.copy_rate, own)
+    return minimum(adapters, _own_nics(cluster))
 
 
 def _is_any(condition: Count) -> bool:

@@ -16,7 +16,6 @@ from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.use import algorithm_for
 from rehearsal.simulator.cost_models.formulas.elementwise import (
     is_number,
-    minimum,
     where,
 )
 from rehearsal.simulator.cost_models.formulas.messages import (
@@ -32,7 +31,7 @@ from rehearsal.simulator.pricing.choice import (
 )
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time
 from rehearsal.simulator.pricing.known_groups import KnownGroups, known_groups
-from rehearsal.simulator.pricing.link_fits import adapter_rate
+from rehearsal.simulator.pricing.link_fits import adapter_rate, node_rate
 from rehearsal.simulator.pricing.measured_kernels import measured_time
 from rehearsal.simulator.pricing.nccl.places import nccl_generation
 from rehearsal.simulator.pricing.neighbours import busiest
@@ -280,13 +279,12 @@ class Pricer:
         """Time of an exchange between neighbours."""
         cluster, profile = self.cluster, self.profile
         load = busiest(item.sends, cluster.devices_per_node)
-        adapters = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
         return exchange_time(
             load.device,
             load.node,
             group.transfer,
             inside=adapter_rate(cluster.fabric, profile),
-            outside=minimum(adapters, cluster.network.copy_rate),
+            outside=node_rate(cluster, profile, is_collective=False),
         )
 
     def allowed(self, item: Message) -> Allowed:
@@ -327,6 +325,14 @@ class Pricer:
             self.group(item),
             self.allowed(item),
         )
+
+    def way_of(self, item: Message, algorithm: str) -> Way:
+        """How a collective of one plan runs on the ideal switch by an algorithm."""
+        way = self.choice(item)
+        if way.algorithm == algorithm:
+            return way._replace(time=self.message_time(item))
+        allowed = self.allowed(item)._replace(algorithm=algorithm)
+        return _known_choice(item.pattern, item.size, self.group(item), allowed)
 
     def algorithm_on_graph(self, item: Message, *, has_switches: bool) -> str:
         """Algorithm of a collective of one plan whose links form a graph.

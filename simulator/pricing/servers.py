@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.replicas.compression import (
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import SumPlace
-from rehearsal.simulator.pricing.link_fits import link_fit
+from rehearsal.simulator.pricing.link_fits import link_fit, node_rate
 from rehearsal.simulator.pricing.placement import ranks_per_node
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import device
@@ -98,8 +98,7 @@ class Servers:
         cluster = self.cluster
         between = 0.0
         if self.is_away:
-            network = link_fit(cluster.network, self.profile)
-            rate = cluster.adapters_per_node * network.efficiency
+            rate = node_rate(cluster, self.profile, is_collective=False)
             # A port is busy with what others send, or with what the node itself does.
             others = cluster.num_nodes - (not self.is_dedicated)
             alone = min(1, self.servers / others)
@@ -110,7 +109,7 @@ class Servers:
                 self.servers,
                 is_colocated=not self.is_dedicated,
             )
-            between = sent.port_bytes / (rate * cluster.network.bandwidth)
+            between = sent.port_bytes / rate
         return self.time_in_nodes(pattern, size, rank) + between
 
     def time_in_nodes(self, pattern: str, size: Bytes, rank: int = 0) -> Seconds:

@@ -3,8 +3,9 @@
 Formulas take arrays, one entry a plan; names are only for one plan.
 
 Limits: an algorithm's time is its closed form on an idle crossbar; that of trees over
-several nodes has a level for each. Sends that leave a switch with fewer lines up than
-down are slowed as if all ends sent there at once.
+several nodes has a level for each, and none is faster than a node's NICs allow. Sends
+that leave a switch with fewer lines up than down are slowed as if all ends sent there
+at once.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from rehearsal.simulator.cost_models.formulas.gathers import chain_over_nodes
 from rehearsal.simulator.pricing.nccl.constants import PIECE
 from rehearsal.simulator.pricing.nccl.places import nccl_generation
 from rehearsal.simulator.pricing.nccl.search import communicator
+from rehearsal.simulator.pricing.node_bytes import nic_time
 from rehearsal.simulator.pricing.placement import Group, Lane
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -47,6 +49,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seco
 
 AUTO = "auto"
 NEVER = float("inf")
+_FEW: Bytes = 64.0
 
 # What each half of the ranks exchanges with the other half leaves a switch that has
 # few of them; in all others the ring's order decides, and every round leaves it.
@@ -153,6 +156,7 @@ class Way(NamedTuple):
         time: on idle links; for ever where it cannot be done [s].
         steps: rounds of sends [1].
         is_expected: whether the time is what NCCL expects, and not a closed form.
+        latency: the part of `time` that faster links would not shorten [s].
     """
 
     algorithm: str
@@ -160,6 +164,7 @@ class Way(NamedTuple):
     time: Seconds
     steps: Count
     is_expected: bool = False
+    latency: Seconds = 0.0
 
 
 def ways(
@@ -184,10 +189,9 @@ def ways(
             continue
         for lane in _lanes(row, group, is_asked=is_asked):
             if lane.protocol == (allowed.protocol or lane.protocol):
-                time, steps = _time_and_steps(row, size, group, lane, own)
-                yield Way(
-                    row.name, lane.protocol, where(is_possible, time, NEVER), steps
-                )
+                time, steps, latency = _time_and_steps(row, size, group, lane, own)
+                time = where(is_possible, time, NEVER)
+                yield Way(row.name, lane.protocol, time, steps, latency=latency)
 
 
 def _lanes(row: Algorithm, group: Group, *, is_asked: bool) -> Iterator[Lane]:
@@ -238,32 +242,42 @@ def _only_lane(group: Group) -> Lane:
 
 def _time_and_steps(
     row: Algorithm, size: Bytes, group: Group, lane: Lane, options: Options
-) -> tuple[Seconds, Count]:
-    """Time and rounds of an algorithm; for ever where the protocol is closed."""
+) -> tuple[Seconds, Count, Seconds]:
+    """Time, rounds and latency of an algorithm; for ever if the protocol is closed."""
     is_used = lane.is_open * (size <= lane.largest)
     if is_number(is_used) and not is_used:
-        return NEVER, 0
+        return NEVER, 0, 0.0
     bandwidth = lane.bandwidth
     if lane.across != 1:
         bandwidth = bandwidth / _slowdown(row, lane)
     levels, is_spread = _levels(row), group.num_nodes > 1
     if levels and is_number(is_spread) and is_spread:
-        time, steps = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
-        return lane.start + time, steps
+        time, steps, waits = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
+        return lane.start + time, steps, lane.start + waits
     if row.name == "chain" and group.place is not None:
         piece = PIECE * communicator(group.place).executed
         cost = chain_over_nodes(size, group.num_ranks, group.num_nodes, piece)
     else:
         grain = grain_of(lane.hop, bandwidth)
         cost = row.cost(size, group.num_ranks, replace(options, grain=grain))
-    time, steps = collective_time(cost, lane.hop, bandwidth), cost.steps
+    steps, waits = cost.steps, cost.steps * lane.hop
+    time = collective_time(cost, lane.hop, bandwidth)
+    if group.nics is not None:
+        # A few bytes are all latency, and not worth counting message by message.
+        sending = nic_time(row, size, group, options) if _is_long(size) else 0.0
+        time = maximum(time, waits + where(size > _FEW, sending, 0.0))
     if levels and not is_number(is_spread):
         over = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
-        time, steps = (
+        time, steps, waits = (
             where(is_spread, spread, alone)
-            for spread, alone in zip(over, (time, steps), strict=True)
+            for spread, alone in zip(over, (time, steps, waits), strict=True)
         )
-    return where(is_used, lane.start + time, NEVER), steps
+    return where(is_used, lane.start + time, NEVER), steps, lane.start + waits
+
+
+def _is_long(size: Bytes) -> bool:
+    """Whether a buffer, or any of many, may have more than a few bytes."""
+    return not is_number(size) or size > _FEW
 
 
 def _levels(row: Algorithm) -> _Levels | None:
@@ -273,15 +287,15 @@ def _levels(row: Algorithm) -> _Levels | None:
 
 def _over_nodes(
     levels: _Levels, size: Bytes, group: Group, hop: Seconds, bandwidth: BytesPerSecond
-) -> tuple[Seconds, Count]:
-    """Time and rounds of trees over nodes, and of what each node does inside."""
+) -> tuple[Seconds, Count, Seconds]:
+    """Time, rounds and latency of trees over nodes and of the work inside each."""
     nodes, inside = group.num_nodes, group.inside
     cost = levels.cost(size, group.num_ranks / nodes, nodes, grain_of(hop, bandwidth))
     near = cost.inner_bytes / (inside.adding if levels.is_added else inside.bandwidth)
     far = cost.outer_bytes / bandwidth
     waits = cost.inner_steps * inside.hop + cost.outer_steps * hop
     time = waits + (maximum(near, far) if levels.is_piped else near + far)
-    return time, cost.inner_steps + cost.outer_steps
+    return time, cost.inner_steps + cost.outer_steps, waits
 
 
 def _slowdown(row: Algorithm, lane: Lane) -> Ratio:

@@ -86,7 +86,8 @@ def test_project_adam_computes_where_whole_gradients_would_hold_it_up():
 @pytest.mark.parametrize(
     ("topology", "central"),
     # 15 workers push and pull over one cable, over two, over one each; or as it comes.
-    [("star", (30, 32)), ("ring", (15, 16)), ("wheel", (2, 3)), ("random", (3, 30))],
+    # The PCIe slot of a wheel's hub carries only 10 of its 15 cables.
+    [("star", (30, 32)), ("ring", (15, 16)), ("wheel", (3, 4)), ("random", (3, 30))],
 )
 def test_sums_without_a_centre_take_the_same_time_on_any_graph(topology, central):
     tables = {

@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.results.links import (
@@ -50,9 +49,14 @@ def sends(message, group, builder):
     if message.pattern == "send":
         yield *group, message.size
         return
-    row = TABLE[message.pattern, "tree" if message.axis == "model" else "ring"]
-    ring = group if row.name == "tree" else builder.rings.ordered(group)
-    for each in row.rounds(len(ring), message.size, Options()):
+    (name,) = {
+        kind.algorithm
+        for kind in builder.chosen
+        if kind[:3] == (message.pattern, message.axis, message.size)
+    }
+    row = TABLE[message.pattern, name]
+    ring = builder.rings.ordered(group) if name == "ring" else group
+    for each in row.rounds(len(ring), message.size, builder.options_of(group)):
         pairs = zip(each.sender, each.receiver, each.size, strict=True)
         for sender, receiver, size in pairs:
             yield ring[sender], ring[receiver], size * each.count

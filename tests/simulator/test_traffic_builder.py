@@ -128,13 +128,14 @@ def test_auto_is_at_least_as_good_as_a_ring(topology, hidden):
 
 
 def test_only_the_sum_over_replicas_follows_the_plans_algorithm():
-    """All else is as on a switch: rings, and a tree for the norm."""
+    """All else is as on a switch: rings, and NCCL's trees for the norm."""
     choices = {"tensor": 4, "data": 2, "sequence": True, "algorithm": "tree"}
     chosen = builder_of(networked("star", **choices)).chosen
     assert {kind.op for kind in chosen} >= {"all-gather", "reduce-scatter"}
     for kind in chosen:
         is_sum = kind.axis == "data" and kind.op == "all-reduce"
-        expected = "tree" if is_sum or kind.axis == "model" else "ring"
+        other = "double-binary-tree" if kind.axis == "model" else "ring"
+        expected = "tree" if is_sum else other
         assert expected == kind.algorithm
 
 

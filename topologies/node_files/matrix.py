@@ -24,6 +24,7 @@ _COLOUR = re.compile(r"\x1b\[[\d;]*[A-Za-z]|\x1b\(B|\[\d{0,2}m")
 _DEVICE = re.compile(r"GPU\d+")
 _NVLINKS = re.compile(r"NV(\d{1,3})")
 _OLD = {"SOC": "SYS", "PSB": "PIX"}  # names of drivers before 2018
+_STATUSES = {"X", "OK", "CNS", "GNS", "TNS", "NS", "DR", "NA", "U"}
 _WRITES = "`nvidia-smi topo -m` writes NV#, PIX, PXB, PHB, NODE or SYS"
 
 
@@ -47,7 +48,8 @@ def read_matrix(text: str) -> Inside:
             "has no table of GPUs; save what `nvidia-smi topo -m` prints, or what NCCL"
             " writes to NCCL_TOPO_DUMP_FILE"
         )
-    read = {_inside(table) for table in tables}
+    paths = [table for table in tables if not _is_status(table)]
+    read = {_inside(table) for table in paths or tables}
     if len(read) > 1:
         raise NodeFileError("has tables of unlike nodes; keep that of one node")
     return read.pop()
@@ -68,6 +70,11 @@ def _tables(text: str) -> list[_Table]:
             table.rows.setdefault(words[0], tuple(words[1:end]))
             table.affinity.setdefault(words[0], "".join(words[end : end + 1]))
     return tables
+
+
+def _is_status(table: _Table) -> bool:
+    """Whether a table is that of `nvidia-smi topo -p2p`, which names no paths."""
+    return {cell for row in table.rows.values() for cell in row} <= _STATUSES
 
 
 def _is_cell(word: str) -> bool:

@@ -73,15 +73,13 @@ class Rings:
             list(devices)
             for _, devices in groupby(order, lambda device: device // per_node)
         ]
-        inside = {len(devices) for devices in nodes}
-        reached = min(inside)
-        if len(nodes) == 1 or len(inside) > 1 or reached == 1:
+        reached = min(map(len, nodes))
+        if len(nodes) == 1 or reached == 1:
             return [order]
         count = max(1, min(self.hosts.adapters, reached))
-        turns = [ring * reached // count for ring in range(count)]
         return [
-            tuple(d for devices in nodes for d in devices[turn:] + devices[:turn])
-            for turn in turns
+            tuple(d for devices in nodes for d in _rotated(devices, ring, count))
+            for ring in range(count)
         ]
 
     def _order(self, group: Group) -> RingOrder:
@@ -99,3 +97,9 @@ class Rings:
             given_load=ring_load(self.router, group),
             is_exact=False,
         )
+
+
+def _rotated(devices: list[int], ring: int, num_rings: int) -> list[int]:
+    """A node's devices in the order of one of several rings."""
+    turn = ring * len(devices) // num_rings
+    return devices[turn:] + devices[:turn]

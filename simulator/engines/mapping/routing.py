@@ -13,11 +13,18 @@ from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import NamedTuple
 
+from rehearsal.simulator.engines.mapping.cables import (
+    has_switches,
+    host_limits,
+    ideal_clusters,
+    lower_bound,
+)
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
 from rehearsal.simulator.engines.mapping.rings import Places, Rings
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
+from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.message_ops import Sent, written_out
 from rehearsal.simulator.planning.machine_graph import Rates, build_machine
@@ -25,11 +32,10 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.pricing.link_fits import adapter_rate
 from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.workload import Axis, Body, Workload
+from rehearsal.simulator.pricing.textbook import Way
+from rehearsal.simulator.primitives.workload import Axis, Body, Message, Workload
 from rehearsal.topologies.graphs import GraphError
-from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.hardware import Cluster
-from rehearsal.topologies.machine import Machine
 from rehearsal.topologies.profile import Profile
 
 _BETWEEN_KERNELS: tuple[Axis, ...] = ("tensor",)
@@ -59,10 +65,12 @@ class Place(NamedTuple):
     Fields:
         router: links and routes between devices.
         first: device of its rank 0.
+        limits: of each node, beside those of its links.
     """
 
     router: Router
     first: int = 0
+    limits: HostLimits = NO_LIMITS
 
 
 def plan_place(
@@ -87,7 +95,8 @@ def plan_place(
     )
     machine = build_machine(section, rates, seed=seed, has_others=has_others)
     assert machine is not None, "only plans with a graph come here"
-    return Place(machine)
+    limits = host_limits(machine, cluster, profile, cluster.devices_per_node)
+    return Place(machine, limits=limits)
 
 
 def route(
@@ -132,9 +141,20 @@ def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
     """
     hosts = Hosts.of(pricer.cluster, pricer.profile)
     places = plan.synchronization.ring_order
-    known = _known(place.router, hosts, places, place.first)  # type: ignore[arg-type]  # by identity
+    known = _known(place, hosts, places)
     if len(known.traffic) > _MOST_KNOWN:
         known.traffic.clear()
+    ideal = ideal_clusters(place.router, plan.cluster, pricer.cluster, pricer.profile)
+    pricers = [
+        pricer if each is pricer.cluster else replace(pricer, cluster=each)
+        for each in ideal or ()
+    ]
+
+    def on_switch(message: Message, algorithm: str) -> Way | None:
+        if not pricers:
+            return None
+        return lower_bound(algorithm, lambda at: pricers[at].way_of(message, algorithm))
+
     return TrafficBuilder(
         router=place.router,
         mesh=Mesh(pricer.degrees, place.first),
@@ -150,6 +170,8 @@ def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
         usual=partial(
             pricer.algorithm_on_graph, has_switches=has_switches(place.router)
         ),
+        on_switch=on_switch,
+        limits=place.limits,
         made=known.traffic,
     )
 
@@ -162,14 +184,7 @@ class _Known(NamedTuple):
 
 
 @lru_cache(maxsize=2)
-def _known(router: Router, hosts: Hosts, places: Places, first: int) -> _Known:
+def _known(place: Place, hosts: Hosts, places: Places) -> _Known:
     """The same record for devices that are placed alike on the same machine."""
-    del router, hosts, places, first
+    del place, hosts, places
     return _Known({}, {})
-
-
-def has_switches(router: Router) -> bool:
-    """Whether hosts are joined by switches, and none passes on what others send."""
-    wiring = router.wiring if isinstance(router, Machine) else router
-    assert isinstance(wiring, Wiring), "plans have no other networks"
-    return wiring.num_endpoints == 1 or wiring.network.num_switches > 0

@@ -3,15 +3,18 @@
 A `TrafficBuilder` knows where the ranks sit and which algorithm a collective uses; it
 makes the `Traffic` that engines run or price.
 
-Limits: all groups that one folded op stands for begin and end together. Of a link with
-several protocols the first is used. What nodes add inside, before and after trees over
-several of them, hides behind what these send each other, but for its latency.
+A collective has the latency of the protocol that it takes on the ideal switch, and
+ends no sooner than there: that price holds what the library achieves on idle links.
+
+Limits: all groups that one folded op stands for begin and end together. Links carry
+bytes at the rate of their first protocol. Trees and chains over several nodes put only
+their messages between nodes on links.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
@@ -27,19 +30,22 @@ from rehearsal.simulator.cost_models.formulas.all_reduces import (
     switches_and_trees,
 )
 from rehearsal.simulator.cost_models.formulas.collectives import grain_of
+from rehearsal.simulator.engines.mapping.cables import has_switches
 from rehearsal.simulator.engines.mapping.grids import grid_shape, grids, snakes
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
 from rehearsal.simulator.engines.mapping.rings import Rings
 from rehearsal.simulator.engines.mapping.server_messages import server_messages
 from rehearsal.simulator.engines.network import Router, Traffic
+from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.lowering.message_ops import Sent
 from rehearsal.simulator.pricing.servers import Servers
-from rehearsal.simulator.pricing.textbook import AUTO
+from rehearsal.simulator.pricing.textbook import AUTO, Way
 from rehearsal.simulator.primitives.workload import Message, Transfer
-from rehearsal.topologies.units import Bytes
+from rehearsal.topologies.units import Bytes, Seconds
 
 _USUAL = {"broadcast": "chain", "reduce": "chain"}
+_SAME = 1 - 1e-9  # ratio of times that rounding leaves
 _RINGS = frozenset({"ring", "bidirectional-ring"})
 _IN_ORDER = frozenset({"multi-ring", "hierarchical"})
 _OVER_NODES = {
@@ -77,6 +83,9 @@ class TrafficBuilder:
         rings: in which order groups form rings.
         algorithm: of the all-reduce between replicas, or `auto`.
         usual: algorithm of a collective that `auto` leaves to the devices' library.
+        on_switch: price of a collective by an algorithm on the ideal switch; None where
+            that is no lower bound.
+        limits: of each node, beside those of its links.
         servers: of parameters, if there are any.
         options: choices within algorithms, beside those that follow from the places.
         chosen: collectives so far, and what the first of each kind does.
@@ -89,6 +98,8 @@ class TrafficBuilder:
     rings: Rings
     algorithm: str
     usual: Callable[[Message], str]
+    on_switch: Callable[[Message, str], Way | None]
+    limits: HostLimits = NO_LIMITS
     servers: Servers | None = None
     options: Options = DEFAULTS
     chosen: dict[Collective, Traffic] = field(default_factory=dict)
@@ -149,7 +160,8 @@ class TrafficBuilder:
     ) -> Traffic:
         """Traffic of a collective, by the algorithm that it takes."""
         name = self._name(message)
-        traffic = self.placed(pattern, message.size, groups, name)
+        ideal = self.on_switch(message, name)
+        traffic = self.placed(pattern, message.size, groups, name, ideal)
         self._note(message, groups, name, traffic)
         return traffic
 
@@ -170,16 +182,22 @@ class TrafficBuilder:
     def _name(self, message: Message) -> str:
         """Algorithm of a collective.
 
-        A plan chooses that of the all-reduce between replicas. Where it leaves that to
-        the library of the devices, so are gathers and reduce-scatters.
+        Behind switches it is that of the ideal switch. On other graphs a plan chooses
+        that of the all-reduce between replicas, and where it leaves that to the library
+        of the devices, so are gathers and reduce-scatters.
         """
         named = algorithm_for(message, self.algorithm)
-        if (named or self.algorithm) == AUTO:
+        if has_switches(self.router) or (named or self.algorithm) == AUTO:
             return self.usual(message)
         return named or _USUAL.get(message.pattern, "ring")
 
     def placed(
-        self, pattern: Pattern, size: Bytes, groups: tuple[Group, ...], name: str
+        self,
+        pattern: Pattern,
+        size: Bytes,
+        groups: tuple[Group, ...],
+        name: str,
+        ideal: Way | None = None,
     ) -> Traffic:
         """Traffic of a collective under an arrangement.
 
@@ -188,35 +206,68 @@ class TrafficBuilder:
             size: in NCCL's convention for the pattern [B].
             groups: devices of each group in rank order; all do the same at once.
             name: of the algorithm.
+            ideal: its price on the ideal switch.
 
         Raises:
             GraphError: failed links cut a group apart, or its switches cannot add.
         """
-        key = (pattern, size, groups, name)
+        key = (pattern, size, groups, name, ideal)
         if key not in self.made:
-            self.made[key] = self._placed(self.arranged(pattern, size, groups, name))
+            way = self.arranged(pattern, size, groups, name)
+            self.made[key] = self._placed(way, ideal)
         elif name in _RINGS | _IN_ORDER:
             for group in groups:
                 self.rings.ordered(group)  # which reports tell, also of kept traffic
         return self.made[key]
 
-    def _placed(self, way: Arrangement) -> Traffic:
+    def _placed(self, way: Arrangement, ideal: Way | None = None) -> Traffic:
         pattern, name, ends, size, options = way
         start, per_node = self.hosts.fit(ends).start, options.per_node
-        if name in _OVER_NODES and 1 < per_node < len(ends[0]):
-            num_nodes = len(ends[0]) // per_node
-            levels = _OVER_NODES[name](size, per_node, num_nodes, options.grain)
-            start += levels.inner_steps * self.hosts.fabric.hop
+        if name in {*_OVER_NODES, "chain"} and 1 < per_node < len(ends[0]):
+            inner_steps: float = per_node - 1
+            if name in _OVER_NODES:
+                num_nodes = len(ends[0]) // per_node
+                levels = _OVER_NODES[name](size, per_node, num_nodes, options.grain)
+                inner_steps, name = levels.inner_steps, "double-binary-tree"
+            else:  # pieces shrink with the part of the buffer that each rank sends
+                options = replace(options, grain=options.grain / per_node**2)
+            start += inner_steps * self.hosts.fabric.hop
+            # The library's channels spread the buffer over the NICs of all ranks.
             ends = tuple(g[place::per_node] for g in ends for place in range(per_node))
-            size, name = size / per_node, "double-binary-tree"
-        return Traffic.place(
-            self.router,
-            ends,
-            TABLE[pattern, name].rounds(len(ends[0]), size, options),  # type: ignore[index]  # no send
-            latency=self.hosts.hop(ends[0]),
-            start=start,
+            size /= per_node
+        rounds = TABLE[pattern, name].rounds(len(ends[0]), size, options)  # type: ignore[index]  # no send
+        latency = self.hosts.hop(ends[0])
+        own = start + latency * sum(round_.count for round_ in rounds)
+        if ideal and ideal.latency < own * _SAME:
+            start, latency = (each * ideal.latency / own for each in (start, latency))
+        elif ideal and own < ideal.latency * _SAME:
+            start += ideal.latency - own
+        traffic = self._carried(ends, rounds, latency, start, is_collective=True)
+        return replace(
+            traffic,
             cpu_cost=self.hosts.cpu_cost(way.groups),
+            least=ideal.time if ideal else 0.0,
         )
+
+    def _carried(
+        self,
+        groups: Sequence[Group],
+        rounds: Sequence[Round],
+        latency: Seconds,
+        start: Seconds = 0.0,
+        *,
+        is_collective: bool = False,
+    ) -> Traffic:
+        """Rounds on the graph, within the limits of its nodes."""
+        traffic = Traffic.place(
+            self.limits.on(self.router, is_collective=is_collective),
+            groups,
+            rounds,
+            latency=latency,
+            start=start,
+            cpu_cost=self.hosts.cpu_cost(groups),
+        )
+        return replace(traffic, num_cables=len(self.router.bandwidth))
 
     def arranged(
         self, pattern: Pattern, size: Bytes, groups: tuple[Group, ...], name: str
@@ -272,10 +323,7 @@ class TrafficBuilder:
         if key not in self.made:
             latency = self.hosts.fit(groups).transfer
             rounds = [_to_the_next(size, len(groups[0]), is_ring=is_ring)]
-            cpu_cost = self.hosts.cpu_cost(groups)
-            self.made[key] = Traffic.place(
-                self.router, groups, rounds, latency=latency, cpu_cost=cpu_cost
-            )
+            self.made[key] = self._carried(groups, rounds, latency)
         return self.made[key]
 
     def _exchanged(
@@ -288,10 +336,7 @@ class TrafficBuilder:
             sources, targets, sizes = zip(*sends, strict=True)
             ends = np.array([sources, targets], np.int64)
             rounds = [Round(ends[0], ends[1], np.array(sizes, float), 1)]
-            cpu_cost = self.hosts.cpu_cost(groups)
-            self.made[key] = Traffic.place(
-                self.router, groups, rounds, latency=latency, cpu_cost=cpu_cost
-            )
+            self.made[key] = self._carried(groups, rounds, latency)
         return self.made[key]
 
     def _served(self, message: Message, groups: tuple[Group, ...]) -> Traffic:
@@ -310,14 +355,8 @@ class TrafficBuilder:
                 message.pattern, message.size, message.pair[0]
             )
             cpu_cost = self.hosts.cpu_cost(groups)
-            self._served_by[key] = Traffic.place(
-                self.router,
-                [ends],
-                [round_],
-                latency=0,
-                start=inside,
-                cpu_cost=cpu_cost,
-            )
+            traffic = self._carried([ends], [round_], 0.0, inside)
+            self._served_by[key] = replace(traffic, cpu_cost=cpu_cost)
         self._note(message, groups, "sharded", self._served_by[key])
         return self._served_by[key]
 

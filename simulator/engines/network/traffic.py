@@ -104,6 +104,8 @@ class Traffic:
         flow_limit: of the rate of one message [B/s].
         delay: of each participant, before it begins [s].
         cpu_cost: what sending makes for the processors of the hosts.
+        least: time before which it does not end, however fast the links are [s].
+        num_cables: the first links, without those of `HostLimits`; None for all [1].
     """
 
     rounds: RoutedRounds
@@ -112,6 +114,8 @@ class Traffic:
     flow_limit: BytesPerSecond
     delay: Floats = field(repr=False)
     cpu_cost: CpuCost = NO_CPU_COST
+    least: Seconds = 0.0
+    num_cables: int | None = None
 
     @classmethod
     def place(  # noqa: PLR0913 - three things to place and five options
@@ -183,7 +187,7 @@ class Traffic:
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.
         """
-        return self._isolated
+        return max(self._isolated, self.least)
 
     def paced_time(self) -> Seconds:
         """Time alone on the network if each round waits for its busiest link [s].
@@ -209,7 +213,7 @@ class Traffic:
         total = np.zeros(len(self.bandwidth))
         for round_ in self.rounds:
             total += round_.link_bytes(len(total)) * round_.count
-        return total
+        return total[: self.num_cables]
 
     def flows(self, *, expanded: bool = False) -> Iterable[Flows]:
         """What `run` puts on the network, each kind once."""
@@ -232,6 +236,23 @@ class Traffic:
             network: with the links of the router.
             expanded: message by message in any case.
         """
+        if not self.least:
+            return self._sent(network, expanded=expanded)
+        clock = network.clock
+        done, earliest = clock.event(), clock.now + self.least
+
+        def arrived(_: Any) -> None:
+            if clock.now >= earliest:
+                done.succeed(clock.now)
+            else:
+                rest = clock.timeout(earliest - clock.now)
+                rest.callbacks.append(lambda _: done.succeed(clock.now))
+
+        self._sent(network, expanded=expanded).callbacks.append(arrived)
+        return done
+
+    def _sent(self, network: FluidNetwork, *, expanded: bool = False) -> Any:
+        """Send everything; return the event that the links have carried it."""
         if not self.is_in_turn(expanded=expanded):
             delay = self.delay + self.start
             rounds, limit = self.rounds[:], self.flow_limit
@@ -283,7 +304,7 @@ class Traffic:
         if self._paced is not None and not self.delay.any():
             return self._begin + self._paced.time()
         if self.rounds and self.form == "expanded":
-            return self._alone(self.run)
+            return self._alone(self._sent)
         return self._begin + sum(phase.time() for phase in self._phases)
 
     @cached_property

@@ -90,10 +90,11 @@ def _peer_faults(cluster: ClusterSection) -> Iterator[Fault]:
     if cluster.peer_to_peer is None:
         return
     kind = catalogue.link(cluster.fabric).kind if cluster.fabric else "pcie"
-    if cluster.node is not None:
-        problem = "is not for a graph inside a node, whose links carry all messages"
-        graph = "cluster.topology_file" if cluster.topology_file else "cluster.node"
-        yield Fault(key, problem, "leave it out", involves=(graph,))
+    is_named = cluster.node is not None and cluster.topology_file is None
+    if is_named and not cluster.peer_to_peer and kind != "pcie":
+        problem = f"false, but [cluster.node] joins the GPUs by {cluster.fabric}"
+        remedy = "leave out [cluster.node], or describe the node by a topology_file"
+        yield Fault(key, problem, remedy, involves=("cluster.node",))
     elif device.is_processor or kind not in _GPU_FABRICS:
         problem = "is for GPUs that NVLink, PCIe or xGMI joins"
         involves = ("cluster.device", "cluster.fabric")

@@ -446,7 +446,6 @@ class ClusterSection(SettledSection):
         network = self.network
         if (
             network is None
-            or network.topology != "switch"
             or self.topology_file is not None
             or {"adapters_per_node", "bandwidth"} & network.model_fields_set
         ):

@@ -1,8 +1,6 @@
 """One collective on a graph: how long it takes there, and what links carry.
 
 Loaded only for plans that name a graph; all of this is NumPy.
-
-Limits: of a link with several protocols the first is used.
 """
 
 from __future__ import annotations
@@ -16,10 +14,15 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
 from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.mapping.cables import (
+    has_switches,
+    ideal_clusters,
+    lower_bound,
+)
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
 from rehearsal.simulator.engines.mapping.rings import Rings
-from rehearsal.simulator.engines.mapping.routing import has_switches, plan_place
+from rehearsal.simulator.engines.mapping.routing import plan_place
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.errors import Infeasible
@@ -35,8 +38,8 @@ from rehearsal.simulator.prediction.results.links import (
     busiest_of,
     network_json,
 )
-from rehearsal.simulator.pricing.choice import algorithm_on_graph
-from rehearsal.simulator.pricing.textbook import AUTO
+from rehearsal.simulator.pricing.choice import algorithm_on_graph, choose
+from rehearsal.simulator.pricing.textbook import AUTO, Way
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.primitives.workload import Message
 from rehearsal.topologies.graphs import GraphError
@@ -156,7 +159,7 @@ def _part(
 
 def _builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilder:
     cluster = plan.build_cluster()
-    router = plan_place(plan.cluster, cluster, profile, seed).router
+    router, _, limits = plan_place(plan.cluster, cluster, profile, seed)
     hosts = Hosts.of(cluster, profile)
     return TrafficBuilder(
         router=router,
@@ -165,6 +168,8 @@ def _builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilde
         rings=Rings(router=router, hosts=hosts, places=plan.collective.ring_order),
         algorithm=AUTO,
         usual=partial(_usual, plan, profile, router),
+        on_switch=partial(_on_switch, plan, profile, router),
+        limits=limits,
         options=options_of(plan.collective, plan.cluster),
     )
 
@@ -181,14 +186,35 @@ def _usual(
     )
 
 
+def _on_switch(
+    plan: CollectivePlan, profile: Profile, router: Router, message: Message, name: str
+) -> Way | None:
+    """Price by an algorithm on the ideal switch; None where that is no lower bound."""
+    ideal = ideal_clusters(router, plan.cluster, plan.build_cluster(), profile)
+    if ideal is None:
+        return None
+    options = options_of(plan.collective, plan.cluster)
+    pattern: Pattern = message.pattern  # type: ignore[assignment]  # no send
+
+    def price(which: int) -> Way:
+        members, allowed = asked(plan, profile, pattern, name, options, ideal[which])
+        return choose(pattern, message.size, members, allowed)
+
+    try:
+        return lower_bound(name, price)
+    except ValueError:  # no protocol serves it there
+        return None
+
+
 def _way(
     builder: TrafficBuilder, pattern: Pattern, algorithm: str, size: Bytes, ranks: Group
 ) -> _Way:
     """Algorithm of a pattern, and its traffic."""
+    message = Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # or a gather
     if algorithm == AUTO:
-        message = Message(pattern, pattern, "data", size)  # type: ignore[arg-type]  # or a gather
         algorithm = builder.usual(message)
-    traffic = builder.placed(pattern, size, (ranks,), algorithm)
+    ideal = builder.on_switch(message, algorithm)
+    traffic = builder.placed(pattern, size, (ranks,), algorithm, ideal)
     return _Way(TABLE[pattern, algorithm], traffic)
 
 
@@ -202,8 +228,7 @@ def _times(
     from rehearsal.simulator.prediction.contention import simulate_row  # noqa: PLC0415 - SimPy
 
     every = [traffic for traffic in row for _ in range(calls)]
-    per_node = plan.cluster.devices_per_node
-    end = simulate_row(every, background, builder.router, per_node)
+    end = simulate_row(every, background, builder)
     return [
         after - before for before, after in pairwise([0.0, *end[calls - 1 :: calls]])
     ]

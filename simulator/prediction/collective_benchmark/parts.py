@@ -22,6 +22,7 @@ from rehearsal.simulator.pricing.textbook import (
     usual_algorithm,
 )
 from rehearsal.simulator.primitives.mesh import Degrees
+from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -92,12 +93,13 @@ def alone(plan: CollectivePlan, profile: Profile) -> tuple[CollectivePart, ...]:
     return tuple(found)
 
 
-def asked(
+def asked(  # noqa: PLR0913, PLR0917 - the last is optional
     plan: CollectivePlan,
     profile: Profile,
     pattern: Pattern,
     algorithm: str,
     options: Options,
+    cluster: Cluster | None = None,
 ) -> tuple[Group, Allowed]:
     """Ranks of a plan as on a switch, and what a pattern may take.
 
@@ -107,8 +109,9 @@ def asked(
         pattern: of those that run in a row.
         algorithm: that the plan names for it, or `auto`.
         options: choices within the algorithm.
+        cluster: in place of the plan's own.
     """
-    cluster = plan.build_cluster()
+    cluster = cluster or plan.build_cluster()
     members = group("data", Degrees(1, plan.num_ranks, 1), cluster, profile)
     if algorithm == AUTO:
         algorithm = usual_algorithm(pattern, cluster, profile)

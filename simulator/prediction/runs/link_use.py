@@ -75,7 +75,7 @@ def link_use(
         links: between the nodes.
         paces: what each worker does in a second.
     """
-    rates = np.zeros(len(links.bandwidth))
+    rates = np.zeros(len(links.wiring.bandwidth))
     for number, pace in enumerate(paces):
         step = setting.steps[number]
         if setting.workers.nodes > 1:

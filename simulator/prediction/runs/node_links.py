@@ -9,12 +9,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from rehearsal.simulator.engines.mapping.cables import host_limits
+from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.machine_graph import Rates, build_wiring
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.runs.node_messages import Messages
-from rehearsal.simulator.pricing.link_fits import adapter_rate
+from rehearsal.simulator.pricing.link_fits import adapter_rate, connection_rate
 from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
 from rehearsal.topologies.graphs.figures import oversubscription
 from rehearsal.topologies.graphs.loads import link_loads
@@ -22,7 +24,7 @@ from rehearsal.topologies.graphs.network import CutError
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Seconds
+from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 _PAIRS = 1 << 14  # routed at once, to bound memory
 _SAME = 1 + 1e-9  # ratio of rates that rounding leaves
@@ -35,10 +37,14 @@ class NodeLinks:
     Fields:
         wiring: links and routes.
         rails: hosts of the network that are one node [1].
+        limited: the same links, and the limits of the nodes after them.
+        connection: most that one node sends to one other [B/s].
     """
 
     wiring: Wiring
     rails: int
+    limited: Router
+    connection: BytesPerSecond
 
     @classmethod
     def of(
@@ -51,12 +57,18 @@ class NodeLinks:
         )
         wiring = build_wiring(section, rates, seed=seed)
         is_railed = section.network and section.network.topology == "rail-optimized"
-        return cls(wiring=wiring, rails=section.devices_per_node if is_railed else 1)
+        rails = section.devices_per_node if is_railed else 1
+        return cls(
+            wiring=wiring,
+            rails=rails,
+            limited=host_limits(wiring, cluster, profile, rails).on(wiring),
+            connection=connection_rate(cluster.network, profile),
+        )
 
     @property
     def bandwidth(self) -> Floats:
-        """Bandwidth of every link [B/s]."""
-        return self.wiring.bandwidth
+        """Bandwidth of every link, and of the limits of the nodes [B/s]."""
+        return self.limited.bandwidth
 
     @property
     def is_switch(self) -> bool:
@@ -85,13 +97,13 @@ class NodeLinks:
         Raises:
             Infeasible: failed links cut some way.
         """
-        size = self.wiring.network.num_links
+        size = len(self.bandwidth)
         keys, shares = [np.zeros(0, np.int64)], [np.zeros(0)]
         latency = np.zeros(groups)
         ends, rows, parts = self._between_hosts(messages)
         for first in range(0, len(ends), _PAIRS):
             try:
-                found = self.wiring.routes(ends[first : first + _PAIRS])
+                found = self.limited.routes(ends[first : first + _PAIRS])
             except CutError as error:
                 raise Infeasible(str(error)) from None
             hops = np.diff(found.start)

@@ -18,10 +18,12 @@ class NodePorts(NamedTuple):
     Fields:
         nodes: their number [1].
         rate: of every port [B/s].
+        connection: most that one node sends to one other [B/s].
     """
 
     nodes: int
     rate: BytesPerSecond
+    connection: BytesPerSecond = float("inf")
 
     @property
     def bandwidth(self) -> Floats:

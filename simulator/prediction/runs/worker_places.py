@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from rehearsal.simulator.engines.mapping.rings import Places
-from rehearsal.simulator.engines.mapping.routing import Place, plan_place
+from rehearsal.simulator.engines.mapping.routing import plan_place
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
@@ -38,7 +38,7 @@ def placed_steps(
     Raises:
         Infeasible: failed links cut a worker's hosts apart.
     """
-    router = plan_place(plan.cluster, cluster, profile, seed).router
+    whole = plan_place(plan.cluster, cluster, profile, seed)
     found: dict[tuple[Places, bytes], OwnStep] = {}
     steps = []
     for first in range(0, cluster.num_nodes, alone.cluster.nodes):
@@ -46,10 +46,10 @@ def placed_steps(
         order = plan.synchronization.ring_order
         if not isinstance(order, str):
             order = tuple(node - first for node in order if node in nodes)
-        key = order, _pattern(router, nodes, cluster.devices_per_node)
+        key = order, _pattern(whole.router, nodes, cluster.devices_per_node)
         if key not in found:
             own = alone.replace({"synchronization.ring_order": order})
-            place = Place(router, first * cluster.devices_per_node)
+            place = whole._replace(first=first * cluster.devices_per_node)
             found[key] = OwnStep(own, place)
         steps.append(found[key])
     return steps

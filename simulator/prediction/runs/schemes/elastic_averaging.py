@@ -29,6 +29,7 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import (
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.pricing.link_fits import connection_rate
 from rehearsal.topologies.units import Seconds
 
 _MOVE = 5  # reads of x, c and x again, writes of d and x
@@ -144,7 +145,9 @@ class AmongNeighbors:
         self._moves = [0] * count
         self._links: NeighborLinks | None = None
         if count > 1:
-            ports = NodePorts(count // setting.per_node, port_rate(setting))
+            connection = connection_rate(setting.outer.network, setting.profile)
+            nodes, rate = count // setting.per_node, port_rate(setting)
+            ports = NodePorts(nodes, rate, connection * setting.span)
             between = setting.links or ports
             messages = neighbor_messages(setting, self._graph)
             self._links = NeighborLinks(run.clock, between, messages, count)
