@@ -26,7 +26,7 @@ from scipy.optimize import least_squares
 
 from rehearsal.calibration.score_files.files import read_score_file
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
@@ -143,20 +143,11 @@ def profile_text(problem: LinkProblem, values: Sequence[float]) -> str:
     """Profile as TOML text."""
     table = problem.filled(values, _DIGITS)
     errors = np.abs(problem.times(values) / problem.measured - 1)
-    lines = [
-        f"# Written by `python -m rehearsal.calibration.fitting.links {problem.name}`;",
-        f"# its bounds stand in calibration/fits/links/{problem.name}.toml.",
-    ]
-    lines += [
-        f"{key} = {toml_value(value)}"
-        for key, value in table.items()
-        if not isinstance(value, Mapping) and key not in {"on", "loss_scale"}
-    ]
-    if "constants" in table:
-        lines += table_lines("constants", table["constants"])
-    for link, constants in table["links"].items():
-        lines += table_lines(f"links.{link}", constants)
-    lines += table_lines("reasons", table["reasons"])
+    heading = (
+        f"Written by `python -m rehearsal.calibration.fitting.links {problem.name}`;",
+        f"its bounds stand in calibration/fits/links/{problem.name}.toml.",
+    )
+    kept = {k: v for k, v in table.items() if k not in {"on", "loss_scale", "bounds"}}
     record = {
         "rows": len(problem.plans),
         "on": table["on"],
@@ -164,22 +155,7 @@ def profile_text(problem: LinkProblem, values: Sequence[float]) -> str:
         "loss_scale": table.get("loss_scale", _LOSS_SCALE),
         "median_error": round(float(np.median(errors)), _DIGITS),
     }
-    lines += table_lines("fit", record)
-    return "\n".join(lines) + "\n"
-
-
-def table_lines(name: str, content: Mapping[str, Any]) -> list[str]:
-    """Lines of a TOML table, then of those in it."""
-    lines = ["", f"[{name}]"]
-    inner = {key: value for key, value in content.items() if isinstance(value, Mapping)}
-    lines += [
-        f"{toml_key(key)} = {toml_value(value)}"
-        for key, value in content.items()
-        if key not in inner
-    ]
-    for key, value in inner.items():
-        lines += table_lines(f"{name}.{key}", value)
-    return lines
+    return to_toml({**kept, "fit": record}, heading)
 
 
 def _path(name: str) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -18,7 +18,7 @@ from rehearsal.calibration.fitting.profile import Fit, fit_named
 from rehearsal.calibration.fitting.repricing import unit_of
 from rehearsal.calibration.program import run_program
 from rehearsal.simulator.cli.options import FILE
-from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import Matrix, to_toml
 from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile_file import PROFILES, parse_profile
 from rehearsal.topologies.units import format_quantity
@@ -94,27 +94,7 @@ def profile_text(fitted: Fit, date: str) -> str:
     texts = _constant_texts(fitted)
     rows, count = len(fitted.rows.ids), len(fitted.values)
     basis = f"{count} constants fitted on {rows} rows of {_sources(declaration)}"
-    tables = declaration.nested(texts)
-    lines = [
-        f"# Written by `{PROGRAM} {declaration.profile}`;",
-        f"# its bounds stand in calibration/fits/{declaration.profile}.toml.",
-        f"title = {toml_value(declaration.title)}",
-        f"basis = {toml_value(basis)}",
-        f"algorithms = {toml_value(declaration.algorithms)}",
-        *_table("constants", tables["constants"]),
-    ]
-    for link, values in tables["links"].items():
-        lines += _table(f"links.{link}", values)
-    lines += _table("reasons", declaration.reasons())
-    lines += _table("standard_errors_of_logs", _deviations(fitted))
     free = [name for name in fitted.values if name not in fitted.at_bound]
-    lines += _table("covariance_of_logs", {"names": free})
-    lines.append("rows = [")
-    lines += [
-        f"  [{', '.join(f'{value:.3e}' for value in row)}],"
-        for row in fitted.covariance.tolist()
-    ]
-    lines.append("]")
     record = {
         "date": date,
         "rows": rows,
@@ -131,8 +111,24 @@ def profile_text(fitted: Fit, date: str) -> str:
         "engine": "analytical",
         "versions": _versions(),
     }
-    lines += _table("fit", record)
-    text = "\n".join(lines) + "\n"
+    tables = {
+        "title": declaration.title,
+        "basis": basis,
+        "algorithms": declaration.algorithms,
+        **declaration.nested(texts),
+        "reasons": declaration.reasons(),
+        "standard_errors_of_logs": _deviations(fitted),
+        "covariance_of_logs": {
+            "names": free,
+            "rows": Matrix(fitted.covariance.tolist(), ".3e"),
+        },
+        "fit": record,
+    }
+    heading = (
+        f"Written by `{PROGRAM} {declaration.profile}`;",
+        f"its bounds stand in calibration/fits/{declaration.profile}.toml.",
+    )
+    text = to_toml(tables, heading)
     parse_profile(declaration.profile, tomllib.loads(text))  # or it is no profile
     return text
 
@@ -165,11 +161,3 @@ def _versions() -> str:
         rehearsal = "unknown"
     packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "scipy"))
     return f"rehearsal {rehearsal}, {packages}, python {python_version()}"
-
-
-def _table(name: str, values: Mapping[str, object]) -> list[str]:
-    """Lines of a TOML table, an empty one before it."""
-    lines = ["", f"[{name}]"]
-    for key, value in values.items():
-        lines.append(f"{toml_key(key)} = {toml_value(value)}")
-    return lines

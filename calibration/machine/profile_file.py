@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import torch
 
 from rehearsal.calibration.machine.sweep import Sweep
-from rehearsal.simulator.planning.text.dumping import toml_key, toml_value
+from rehearsal.simulator.planning.text.dumping import Matrix, to_toml
 from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.profile_keys import FORMAT
 from rehearsal.topologies.units import Bytes, format_quantity, parse_quantity
@@ -54,27 +54,30 @@ def profile_text(machine: Machine) -> str:
     """Profile as TOML text."""
     tables = {name: sweep.table() for name, sweep in machine.sweeps.items()}
     best = next(iter(tables.values()))
-    title = f"{machine.name}, measured {machine.conditions['date']}"
-    lines = [
-        "# Written by `simulate calibrate`. A plan names this file in cluster.device.",
-        f"format = {FORMAT}",
-        f"title = {toml_value(title)}",
-        f"basis = {toml_value(_basis(machine))}",
-        f"is_complete = {toml_value(machine.is_complete)}",
-        *_table("constants", _constants(machine, best)),
-        *_table("error", _ERROR),
-        *_table("device", _device(machine, best)),
-        *_table("device.peak", {n: _rate(t.rate) for n, t in tables.items()}),
-        *_table("device.source", _source(machine)),
-        *_table("conditions", machine.conditions),
-    ]
-    for link, constants in machine.links.items():
-        lines += _table(f"links.{link}", constants)
-    for row in machine.rows:
-        lines += ["", "[[exchanges]]", *_lines(row)]
-    for name, table in tables.items():
-        lines += _kernels(name, table, machine.sweeps[name])
-    return "\n".join(lines) + "\n"
+    content = {
+        "format": FORMAT,
+        "title": f"{machine.name}, measured {machine.conditions['date']}",
+        "basis": _basis(machine),
+        "is_complete": machine.is_complete,
+        "constants": _constants(machine, best),
+        "error": _ERROR,
+        "device": {
+            **_device(machine, best),
+            "peak": {name: _rate(table.rate) for name, table in tables.items()},
+            "source": _source(machine),
+        },
+        "conditions": machine.conditions,
+        **({"links": machine.links} if machine.links else {}),
+        **({"exchanges": list(machine.rows)} if machine.rows else {}),
+        "kernels": {
+            name: _kernels(table, machine.sweeps[name])
+            for name, table in tables.items()
+        },
+    }
+    heading = (
+        "Written by `simulate calibrate`. A plan names this file in cluster.device."
+    )
+    return to_toml(content, [heading])
 
 
 _ERROR = {
@@ -149,29 +152,16 @@ def _rate(rate: float) -> str:
     return format_quantity(rate, "FLOP/s", _DIGITS)
 
 
-def _kernels(name: str, table: KernelTable, sweep: Sweep) -> list[str]:
-    """Lines of one format's measured kernels."""
-    head = {
+def _kernels(table: KernelTable, sweep: Sweep) -> dict[str, Any]:
+    """Table of one format's measured kernels."""
+    return {
         "start": format_quantity(table.start, "s", _DIGITS),
         "rate": _rate(table.rate),
         "bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
         "spread": round(sweep.spread(), _DIGITS),
         "columns": "dimensions of the kernel [1], FLOP, bytes [B], median time [s]",
+        "points": {
+            function: Matrix([(*p.dims, p.flop, p.size, p.time) for p in points], ".6g")
+            for function, points in sorted(table.points.items())
+        },
     }
-    lines = [*_table(f"kernels.{name}", head), "", f"[kernels.{name}.points]"]
-    for function, points in sorted(table.points.items()):
-        rows = (_row((*p.dims, p.flop, p.size, p.time)) for p in points)
-        lines += [f"{toml_key(function)} = [", *(f"  {row}," for row in rows), "]"]
-    return lines
-
-
-def _row(numbers: Sequence[float]) -> str:
-    return f"[{', '.join(f'{number:.6g}' for number in numbers)}]"
-
-
-def _table(name: str, content: Mapping[str, Any]) -> list[str]:
-    return ["", f"[{name}]", *_lines(content)]
-
-
-def _lines(content: Mapping[str, Any]) -> list[str]:
-    return [f"{toml_key(key)} = {toml_value(value)}" for key, value in content.items()]

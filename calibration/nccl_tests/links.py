@@ -19,12 +19,11 @@ from rehearsal.calibration.fitting.links import (
     LinkProblem,
     Numbers,
     fit_links,
-    table_lines,
 )
 from rehearsal.calibration.nccl_tests.log import Log, Row, read_log
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.interop.importing.machine import usual_machine
-from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.planning.text.files import read_text
 from rehearsal.simulator.planning.text.overrides import parse_override
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -237,15 +236,10 @@ def _text(
     source = ", ".join(path.name for path in paths)
     count = len(problem.plans)
     errors = _errors(problem, problem.times(values))
-    lines = [
-        "# Written by `simulate calibrate --from-nccl-tests`.",
-        "# A plan names this file in cluster.profile.",
-        f"format = {FORMAT}",
-        f"basis = {toml_value(f'links fitted to {count} sizes of {source}')}",
-        f"base = {toml_value(filled['base'])}",
-    ]
-    for link, constants in filled["links"].items():
-        lines += table_lines(f"links.{link}", constants)
+    heading = (
+        "Written by `simulate calibrate --from-nccl-tests`.",
+        "A plan names this file in cluster.profile.",
+    )
     record = {
         "rows": count,
         "on": source,
@@ -254,7 +248,14 @@ def _text(
         "held_out_median_error": round(float(np.median(held_out)), _DIGITS),
         "held_out_largest_error": round(float(np.max(held_out)), _DIGITS),
     }
-    return "\n".join([*lines, *table_lines("fit", record)]) + "\n"
+    tables = {
+        "format": FORMAT,
+        "basis": f"links fitted to {count} sizes of {source}",
+        "base": filled["base"],
+        "links": filled["links"],
+        "fit": record,
+    }
+    return to_toml(tables, heading)
 
 
 def command(paths: Sequence[Path], out: Path, changes: Sequence[str]) -> None:

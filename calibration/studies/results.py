@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.text.dumping import toml_lines
 from rehearsal.simulator.process.writing import write_text
 from rehearsal.simulator.version import VERSION
 
@@ -49,12 +49,13 @@ def head(title: str, arguments: str) -> list[str]:
 
 def keys(values: Mapping[str, object]) -> list[str]:
     """Lines of keys and values."""
-    return [f"{key} = {toml_value(value)}" for key, value in values.items()]
+    return list(toml_lines(values))
 
 
 def rows(entries: Iterable[Mapping[str, object]]) -> list[str]:
     """Lines of an array of tables."""
-    return [line for entry in entries for line in ("", "[[row]]", *keys(entry))]
+    listed = list(entries)
+    return keys({"row": listed}) if listed else []
 
 
 def write(path: str | Path, lines: Iterable[str]) -> None:

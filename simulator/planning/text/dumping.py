@@ -1,46 +1,73 @@
-"""Plain tables into TOML text; only what we write: text, numbers, arrays, tables.
+"""The TOML writer, for what we write: text, numbers, arrays, tables and comments.
 
-An array of tables stands as `[[name]]`, one heading for each.
+A plan's `content_hash` is that of this text, so its layout must not change.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 
-def to_toml(mapping: Mapping[str, Any]) -> str:
+@dataclass(frozen=True, slots=True)
+class Matrix:
+    """An array that is written one row per line, its numbers in the format `spec`."""
+
+    rows: Sequence[Sequence[float]]
+    spec: str
+
+
+def to_toml(
+    mapping: Mapping[str, Any],
+    heading: Iterable[str] = (),
+    comments: Mapping[str, str] | None = None,
+) -> str:
     """TOML text that reads back as `mapping`.
 
-    >>> print(to_toml({"title": "a", "batch": {"global": 8}}), end="")
+    Args:
+        mapping: values, tables, and arrays of tables.
+        heading: comment lines at the top.
+        comments: by dotted key, to stand behind its value.
+
+    >>> tables = {"title": "a", "batch": {"global": 8}}
+    >>> print(to_toml(tables, ["A plan."], {"batch.global": "assumed"}), end="")
+    # A plan.
     title = "a"
     <BLANKLINE>
     [batch]
-    global = 8
+    global = 8  # assumed
     """
-    return "\n".join(_lines(mapping, "")) + "\n"
+    lines = [*map(toml_comment, heading), *toml_lines(mapping, comments)]
+    return "\n".join(lines) + "\n"
 
 
-def _lines(mapping: Mapping[str, Any], path: str) -> Iterator[str]:
+def toml_lines(
+    mapping: Mapping[str, Any],
+    comments: Mapping[str, str] | None = None,
+    path: str = "",
+) -> Iterator[str]:
+    """Lines of `to_toml`; `path` is the prefix of the keys, such as `cluster.`."""
     tables = {k: v for k, v in mapping.items() if isinstance(v, Mapping)}
     arrays = {k: v for k, v in mapping.items() if _is_array_of_tables(v)}
     for key, value in mapping.items():
         if key not in tables and key not in arrays:
-            yield f"{toml_key(key)} = {toml_value(value)}"
-    for key, table in tables.items():
-        name = toml_key(key)
-        inner = f"{path}.{name}" if path else name
-        yield ""
-        yield f"[{inner}]"
-        yield from _lines(table, inner)
-    for key, several in arrays.items():
-        name = toml_key(key)
-        inner = f"{path}.{name}" if path else name
-        for table in several:
+            line = f"{toml_key(key)} = {toml_value(value)}"
+            comment = comments and comments.get(path + key)
+            yield f"{line}  {toml_comment(comment)}" if comment else line
+    for key, value in (tables | arrays).items():
+        name = path + toml_key(key)
+        for table in [value] if key in tables else value:
             yield ""
-            yield f"[[{inner}]]"
-            yield from _lines(table, inner)
+            yield f"[{name}]" if key in tables else f"[[{name}]]"
+            yield from toml_lines(table, comments, f"{name}.")
+
+
+def toml_comment(text: str) -> str:
+    """A comment on one line, without the control characters that TOML forbids."""
+    flat = " ".join(text.splitlines()).replace("\t", " ")
+    return f"# {''.join(c if c.isprintable() else '?' for c in flat)}".rstrip()
 
 
 def _is_array_of_tables(value: object) -> bool:
@@ -59,7 +86,7 @@ def toml_key(name: str) -> str:
 
 
 def toml_value(value: Any) -> str:
-    """A value as TOML writes it, on one line."""
+    """A value as TOML writes it; on one line, unless it is a `Matrix`."""
     match value:
         case str():
             # JSON's escapes are TOML's, but for DEL, which TOML wants escaped.
@@ -68,6 +95,9 @@ def toml_value(value: Any) -> str:
             return "true" if value else "false"
         case list() | tuple():
             return f"[{', '.join(toml_value(item) for item in value)}]"
+        case Matrix(rows, spec):
+            texts = (", ".join(format(number, spec) for number in row) for row in rows)
+            return "".join(["[\n", *(f"  [{text}],\n" for text in texts), "]"])
         case _:
             return repr(value)
 
