@@ -41,20 +41,29 @@ def kept_precision(plan: Plan) -> str:
     """Format in which parameters are kept from step to step."""
     training, rule = plan.training, sharding_of(plan)
     is_divided = rule is not None and rule.stage == 3
-    usual = "fp32" if is_divided else training.precision
+    usual = "fp32" if is_divided and training.master_weights else training.precision
     return training.parameter_precision or usual
 
 
-def whole_states(plan: Plan) -> States:
+def whole_states(plan: Plan, *, replicas: int | None = None) -> States:
     """Bytes that a device keeps for each parameter, if it divides nothing [B each].
 
     With 16-bit parameters and gradients and Adam, 2 + 2 + 12 bytes. Casts that
     autocast keeps count as weights, and buffers of gradients as gradients.
+
+    Args:
+        plan: of the step.
+        replicas: instead of the plan's number. One replica runs without DDP, and so
+            without the buckets that its library would have.
     """
     training, kept = plan.training, kept_precision(plan)
     is_cast = training.autocast and kept == "fp32" != training.precision
     cast = element_bytes(training.precision) if is_cast else 0
     second = training.gradient_buffers
+    is_written = "gradient_buffers" in training.model_fields_set
+    is_alone = (replicas or plan.parallelism.replicas) == 1
+    if is_alone and training.framework == "torch" and not is_written:
+        second = None
     on_device = not training.offload
     return States(
         element_bytes(kept) + cast,

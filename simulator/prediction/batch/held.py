@@ -7,6 +7,7 @@ second, and of the embedding.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.formulas.elementwise import (
@@ -15,6 +16,8 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     minimum,
     where,
 )
+from rehearsal.simulator.lowering.replicas.sharding.holding import saved_by_sharding
+from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding, sharding_of
 from rehearsal.simulator.prediction.batch.context import Context
 from rehearsal.topologies.units import Bytes, Count
 
@@ -68,12 +71,23 @@ def _units(context: Context) -> Moments:
 def _buckets(context: Context) -> Moments:
     """Two buckets of ZeRO-2, the largest that follow each other."""
     first, _ = context.parameters()
-    if not context.plan.synchronization.overlap:
-        most = where(context.microbatches > 1, 2.0, 1.0) * first
-    else:
-        most = _largest_pair(context)
-    size = context.is_reduced_each * context.gradient_element * most
+    pair = context.gradient_element * _largest_pair(context)
+    size = context.is_reduced_each * minimum(pair, _saved(context, first))
     return Moments(size, size, size, size)
+
+
+def sharding(context: Context) -> Sharding:
+    """How states are sharded, with an array of group sizes."""
+    rule, splits = sharding_of(context.plan), context.splits
+    assert rule
+    shards, expert_shards = splits.replicas, splits.replicas / splits.expert
+    return replace(rule, shards=shards, expert_shards=expert_shards)  # type: ignore[arg-type]  # many
+
+
+def _saved(context: Context, parameters: Count) -> Bytes:
+    """Whole gradients of a rank less its shards of them [B]."""
+    rule = sharding(context)
+    return saved_by_sharding(context.plan, rule, parameters, context.experts)
 
 
 def _largest_pair(context: Context) -> Count:
@@ -111,6 +125,7 @@ def waiting(context: Context) -> tuple[Bytes, Bytes]:
     first, last = context.parameters()
     if context.zero < 2:
         return 0.0, 0.0
+    of_first, of_last = (_saved(context, each) / each for each in (first, last))
     if context.zero == 2:
         # A rank goes back through its last chunk first.
         others = layers.block.parameters * context.blocks * (1 - 1 / splits.chunks)
@@ -121,5 +136,4 @@ def waiting(context: Context) -> tuple[Bytes, Bytes]:
         share = where(context.microbatches >= rounds, 1.0, 0.0)
         first, last = share * first, share * last
     kept = (splits.replicas > 1) * (1 - context.is_reduced_each)
-    size = kept * context.gradient_element
-    return size * first, size * last
+    return kept * of_first * first, kept * of_last * last

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import reduce
 
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum, where
 from rehearsal.simulator.lowering.replicas.sharding.holding import divided_states
-from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.states import (
     bucket_bytes,
     step_bytes,
     whole_states,
 )
 from rehearsal.simulator.prediction.batch.context import Context
-from rehearsal.simulator.prediction.batch.held import Moments, messages, waiting
+from rehearsal.simulator.prediction.batch.held import (
+    Moments,
+    messages,
+    sharding,
+    waiting,
+)
+from rehearsal.simulator.prediction.memory.new_gradients import frees_gradients
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -66,7 +70,31 @@ def _activations(context: Context) -> tuple[Bytes, Bytes]:
     first = first + where(is_single, ends, in_block)
     # What a single rank gathers last is beside the first layer's activations alone.
     table = where(is_single, embedding.kept + embedding.during + sent.embedding, 0.0)
-    return maximum(first, table), last + where(is_single, 0.0, ends)
+    first, last = maximum(first, table), last + where(is_single, 0.0, ends)
+    if not frees_gradients(context.plan):
+        return first, last
+    is_unsharded = (splits.replicas == 1) | (context.zero == 0)
+    is_one_pass = is_single & (microbatches == 1) & is_unsharded
+    growing = _with_new_gradients(context)
+    return where(is_one_pass, growing, first), where(is_one_pass, growing, last)
+
+
+def _with_new_gradients(context: Context) -> Bytes:
+    """Activations less the gradients not yet allocated, at their most in one pass [B].
+
+    That is in the backward of the head, the first or last block, or the embedding.
+    """
+    layers, blocks = context.layers, context.blocks
+    embedding, block, head = layers.embedding, layers.block, layers.head
+    of_table = where(context.tied > 0, 0.0, embedding.parameters)
+    element = context.gradient_element
+    net = block.kept - element * block.parameters
+    moments = (
+        blocks * net + head.kept + head.during - element * head.parameters,
+        maximum(blocks * net, net) + block.during,
+        embedding.during,
+    )
+    return reduce(maximum, moments) + embedding.kept - element * of_table
 
 
 def _fullest(context: Context, sent: Moments, heads: Bytes, without: Bytes) -> Bytes:
@@ -86,16 +114,16 @@ def _state_bytes(context: Context, parameters: Count) -> Bytes:
     experts = context.experts
     dense = parameters - experts
     is_several = splits.replicas > 1
-    whole = sum(whole_states(context.dividing(0).plan)) * parameters
+    unsharded = context.dividing(0).plan
+    alone, whole = (
+        sum(whole_states(unsharded, replicas=n)) * parameters for n in (1, 2)
+    )
     if not context.zero:
-        return whole + where(is_several, bucket_bytes(plan), 0.0) * dense
-    rule = sharding_of(plan)
-    assert rule
-    shards, expert_shards = splits.replicas, splits.replicas / splits.expert
-    rule = replace(rule, shards=shards, expert_shards=expert_shards)  # type: ignore[arg-type]  # many
+        return where(is_several, whole + bucket_bytes(plan) * dense, alone)
+    rule = sharding(context)
     of_dense = sum(divided_states(plan, rule, context.zero, of_experts=False))
     of_experts = sum(divided_states(plan, rule, context.zero, of_experts=True))
-    return where(is_several, of_dense * dense + of_experts * experts, whole)
+    return where(is_several, of_dense * dense + of_experts * experts, alone)
 
 
 def _updated(context: Context, parameters: Count) -> Count:

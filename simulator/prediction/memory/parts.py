@@ -22,7 +22,7 @@ class Memory:
     """Parts of one device's memory at its fullest moment [B each].
 
     Fields:
-        weights, gradients, optimizer: states, there all the time.
+        weights, gradients, optimizer: model states that are there at that moment.
         activations: kept for backward passes, or computed again for one.
         working: gradients of activations, fresh ones of weights, copies of logits,
             keys and rows of other devices: what only a pass needs.
@@ -30,8 +30,9 @@ class Memory:
         buffers: of messages beside states: buckets, gathered parameters.
         allocator: held, but in none of the others.
         overhead: of context and libraries.
-        updating: what states have more while the optimizer steps, copies of gradients.
-            It is no part of the sum: activations are gone by then.
+        updating: what states have more while the optimizer steps: copies of gradients,
+            and gradients that are allocated later. It is no part of the sum:
+            activations are gone by then.
     """
 
     weights: Bytes

@@ -1,7 +1,7 @@
 """What has to fit: the parts of a device's memory at its fullest moment, and when.
 
-Weights, gradients and optimizer state are there all the time; the rest is followed
-along each rank's schedule (`rehearsal.simulator.prediction.memory.walk`).
+Weights and optimizer state are there all the time, and so are gradients but for
+`new_gradients`; the rest is followed along each rank's schedule (`walk`).
 
 `Memory.total` is what has to fit: all tensors, what the allocator holds between them,
 and the context with its libraries. `allocated` and `reserved` are what torch reports.
@@ -228,16 +228,19 @@ def _rank_peak(job: ScheduledPlan, rank: int, layers: _Layers) -> Peak:
     plan = job.plan
     mine, states, updated, updating = layers.held[rank]
     moment = layers.stretches.fullest(mine, job.rows[rank])
-    step = Moment(working=updating)
+    late = layers.stretches.allocated_late(mine)
+    step = Moment(working=updating, gradients=late)
     places = 0.0
     if plan.training.gradient_copies:
-        places = moment.total + copied_places(plan, mine, updated)
+        # The step's copies come when all gradients are there, in places of their own.
+        places = max(moment.total, late) + copied_places(plan, mine, updated)
     if step.total > moment.total:
         moment = step
-    allocated = sum(states) + moment.total
+    absent = late - moment.gradients
+    allocated = sum(states) - late + moment.total
     parts = Memory(
         weights=states.weights,
-        gradients=states.gradients,
+        gradients=states.gradients - absent,
         optimizer=states.optimizer,
         activations=moment.activations,
         working=moment.working,
@@ -246,7 +249,7 @@ def _rank_peak(job: ScheduledPlan, rank: int, layers: _Layers) -> Peak:
         allocator=job.profile.allocator_share * allocated
         + max(places - moment.total, 0.0),
         overhead=job.profile.device_overhead,
-        updating=step.working,
+        updating=step.working + absent,
     )
     return Peak(parts, rank, _in_words(moment))
 

@@ -27,6 +27,7 @@ from rehearsal.simulator.lowering.stage_work import LoweredStage, make_share
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.needs import Needs, layer_needs
+from rehearsal.simulator.prediction.memory.new_gradients import new_gradients
 from rehearsal.simulator.prediction.memory.walk import Effect, Moment, Need, effect_of
 from rehearsal.simulator.primitives.schedules.actions import Kind, Row
 from rehearsal.topologies.units import Bytes
@@ -71,6 +72,7 @@ class Stretches:
         early: the stages' inputs, where stages are computed again early [B].
         outputs: of stages that keep what they have sent [B].
         workspaces: of a layer's convolutions in a kind of pass; left out, none [B].
+        new: gradients that a layer's backward allocates; left out, none [B].
         effects: of passes, by what was asked for.
         shared: the same by layers, which stages have in common.
     """
@@ -83,6 +85,7 @@ class Stretches:
     early: Mapping[int, Bytes]
     outputs: Mapping[int, Bytes]
     workspaces: Mapping[tuple[Layer, Kind], Bytes]
+    new: Mapping[Layer, Bytes]
     effects: dict[tuple[object, ...], Effect] = field(default_factory=dict)
     shared: dict[tuple[object, ...], Effect] = field(default_factory=dict)
 
@@ -105,7 +108,14 @@ class Stretches:
         is_kept = plan.training.gradient_copies  # as only such libraries have them
         outputs = {stage - 1: size for stage, size in inputs.items() if stage}
         kept = outputs if is_kept else {}
-        return cls(plan, scheme, stages, used, undropped, early, kept, workspaces)
+        new = new_gradients(plan, stages)
+        return cls(plan, scheme, stages, used, undropped, early, kept, workspaces, new)
+
+    def allocated_late(self, mine: tuple[LoweredStage, ...]) -> Bytes:
+        """Gradients of a rank that are not there when its step begins [B]."""
+        if not self.new:
+            return 0.0
+        return sum(self.new.get(each, 0.0) for low in mine for each in low.stage.layers)
 
     def fullest(self, mine: tuple[LoweredStage, ...], row: Row) -> Moment:
         """Fullest moment of a rank's passes, the first of equals.
@@ -125,10 +135,13 @@ class Stretches:
             known[key] = self._effect(*key)
         effects = [known[key] for key in keys]
         kept = list(accumulate([each.change for each in effects], initial=0.0))
+        made = list(accumulate([each.gradients for each in effects], initial=0.0))
         buffers = [visit.buffers for visit in visits]
         totals = [
-            now + effect.total + beside
-            for now, effect, beside in zip(kept, effects, buffers, strict=False)
+            now + new + effect.total + beside
+            for now, new, effect, beside in zip(
+                kept, made, effects, buffers, strict=False
+            )
         ]
         peak, place = _first_most(totals)
         behind = _behind(mine)
@@ -146,6 +159,7 @@ class Stretches:
         most = effects[place].most
         return most._replace(
             activations=kept[place] + most.activations,
+            gradients=made[place] + most.gradients,
             buffers=buffers[place],
             action=visits[place].action,
         )
@@ -178,7 +192,9 @@ class Stretches:
         key = (chosen, kind, has_fresh, is_kept, early, output)
         if key not in self.shared:
             needs = self.undropped if is_kept and self.undropped else self.usual
-            stretch = tuple(Need(layer, needs[layer]) for layer in chosen)
+            stretch = tuple(
+                Need(layer, needs[layer], self.new.get(layer, 0.0)) for layer in chosen
+            )
             if early is not None:
                 stretch = _early(stretch, early)
             if output is not None:
@@ -200,7 +216,8 @@ def _early(needs: tuple[Need, ...], size: Bytes) -> tuple[Need, ...]:
         fresh=max(need.fresh for need in parts),
         both=max(need.both for need in parts),
     )
-    return (Need(needs[-1].layer, stage),)
+    new = sum(need.new_gradients for need in needs)
+    return (Need(needs[-1].layer, stage, new),)
 
 
 def _output(layer: Layer, size: Bytes) -> Need:

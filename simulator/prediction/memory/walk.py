@@ -3,7 +3,8 @@
 A forward keeps what its layers' backward needs, a backward frees it from the last layer
 on; while a layer's backward runs, what it computes again and its gradients are there.
 Of a backward in two parts, the first keeps what the second needs: inputs of weighted
-operators and the gradients of their outputs.
+operators and the gradients of their outputs. Gradients that are not there from the
+start (`new_gradients`) appear as the backward leaves their layer.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class Moment(NamedTuple):
         buffers: of messages.
         action: the pass; None at the optimizer's step.
         layer: whose part of it; empty for all of it.
+        gradients: of weights, that the step has allocated so far.
     """
 
     activations: Bytes = 0.0
@@ -37,18 +39,21 @@ class Moment(NamedTuple):
     buffers: Bytes = 0.0
     action: Action | None = None
     layer: str = ""
+    gradients: Bytes = 0.0
 
     @property
     def total(self) -> Bytes:
-        """The sum of the four [B]."""
-        return self.activations + self.working + self.workspace + self.buffers
+        """The sum of all sizes [B]."""
+        passing = self.activations + self.working + self.workspace + self.buffers
+        return passing + self.gradients
 
 
 class Need(NamedTuple):
-    """A layer, and what it takes."""
+    """A layer, what it takes, and the gradients that its backward allocates [B]."""
 
     layer: Layer
     needs: Needs
+    new_gradients: Bytes = 0.0
 
 
 class Effect(NamedTuple):
@@ -58,11 +63,13 @@ class Effect(NamedTuple):
         change: of what is kept, for good.
         most: the fullest moment, over what was there before.
         total: of that moment.
+        gradients: that it allocates.
     """
 
     change: Bytes
     most: Moment
     total: Bytes
+    gradients: Bytes
 
 
 def effect_of(
@@ -80,25 +87,34 @@ def effect_of(
         workspaces: of a layer's convolutions in a kind of pass; left out, none [B].
         has_fresh: whether gradients of weights are not among the buffers.
     """
-    now = 0.0
+    now = gradients = 0.0
     most: Moment | None = None
-    for (layer, need), count in _runs(layers, kind):
+    for (layer, need, new), count in _runs(layers, kind):
         change = _change(need, kind)
-        before = now + max((count - 1) * change, 0.0)
-        now += count * change
+        made = new if kind in {"B", "W"} else 0.0
+        # Of equal layers, the first or the last is the fullest.
+        done = count - 1 if change + made > 0 else 0
         workspace = workspaces.get((layer, kind), 0.0)
         during = Moment(
-            before + (0.0 if kind in {"F", "W"} else need.recomputed),
+            now + done * change + (0.0 if kind in {"F", "W"} else need.recomputed),
             _working(need, kind, has_fresh=has_fresh),
             workspace,
             layer=layer.name,
+            gradients=gradients + done * made,
         )
-        after = Moment(now, workspace=workspace if kind == "F" else 0, layer=layer.name)
+        now += count * change
+        gradients += count * made
+        after = Moment(
+            now,
+            workspace=workspace if kind == "F" else 0,
+            layer=layer.name,
+            gradients=gradients,
+        )
         for moment in (during, after):
             if most is None or moment.total > most.total:
                 most = moment
     most = most or Moment()
-    return Effect(now, most, most.total)
+    return Effect(now, most, most.total, gradients)
 
 
 def _runs(layers: tuple[Need, ...], kind: Kind) -> Iterator[tuple[Need, int]]:

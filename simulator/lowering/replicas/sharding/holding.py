@@ -1,22 +1,31 @@
 """What a device holds of states that replicas divide, and beside which messages.
 
-Source: Rajbhandari et al., arXiv:1910.02054, section 3.1 and figure 1 (bytes by stage).
+Source: Rajbhandari et al., arXiv:1910.02054, section 3.1 and figure 1 (bytes by stage);
+DeepSpeed, `runtime/zero/stage_1_and_2.py`, `reduce_ipg_grads` (buckets of stage 2).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
+from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.sharding.units import parts_of
 from rehearsal.simulator.lowering.replicas.sharding.visits import held_bytes, visits_of
-from rehearsal.simulator.lowering.replicas.states import States, whole_states
+from rehearsal.simulator.lowering.replicas.states import (
+    States,
+    held_by_zero,
+    kept_precision,
+    whole_states,
+)
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
-from rehearsal.topologies.units import Count
+from rehearsal.topologies.units import Bytes, Count
 
 
 def divided_states(
@@ -26,8 +35,8 @@ def divided_states(
 
     With 16-bit parameters and gradients and Adam, 2 + 2 + 12 bytes, of which ZeRO
     divides the last by s, the last two, or all. A part of a gradient is kept no
-    narrower than its parameter. Whole gradients that wait for a last micro-batch come
-    on top while they do (`held_bytes`).
+    narrower than its parameter. Whole gradients that wait for a last micro-batch take
+    the place of their shards while they do (`held_bytes`).
 
     Args:
         plan: of the step.
@@ -35,7 +44,7 @@ def divided_states(
         zero: which of them are.
         of_experts: for those parameters of experts that not all replicas hold.
     """
-    weights, gradients, optimizer = whole = whole_states(plan)
+    weights, gradients, optimizer = whole = whole_states(plan, replicas=2)
     if zero == 0:
         return whole
     shards = rule.expert_shards if of_experts else rule.shards
@@ -43,7 +52,27 @@ def divided_states(
     kept = weights if zero < 3 else weights / shards
     if zero == 1:
         return States(kept, gradients, optimizer)
-    return States(kept, max(weights, gradients) / shards, optimizer)
+    widest = max(element_bytes(kept_precision(plan)), gradients)
+    return States(kept, widest / shards, optimizer)
+
+
+def saved_by_sharding(
+    plan: Plan, rule: Sharding, parameters: Count, experts: Count
+) -> Bytes:
+    """Whole gradients less a rank's shards of them [B].
+
+    Args:
+        plan: of the step.
+        rule: how its states are sharded.
+        parameters: whose gradients are sharded [1].
+        experts: those among them that not all replicas hold [1].
+    """
+    dense, sparse = (
+        divided_states(plan, rule, 2, of_experts=each).gradients
+        for each in (False, True)
+    )
+    shards = dense * (parameters - experts) + sparse * experts
+    return maximum(rule.gradient * parameters - shards, 0.0)
 
 
 def updated_part(rule: Sharding, held: Mapping[int, Held]) -> Count:
@@ -62,8 +91,17 @@ def divided_visits(
     plan: Plan, rule: Sharding, row: Row, stages: tuple[LoweredStage, ...]
 ) -> Iterator[Visited]:
     """A rank's passes in the parts between which it gathers or reduces."""
-    visits = visits_of(rule, row, parts_of(plan, rule, stages))
-    for visit, buffers in zip(visits, held_bytes(rule, visits), strict=True):
+    # Stage 2 reduces and frees gradients bucket by bucket even where the backward pass
+    # waits for that; only the timing may take those messages as one.
+    is_bucketed = rule.stage == 2 and rule.is_reduced_each
+    bucketed = replace(rule, is_overlapped=True) if is_bucketed else rule
+    visits = visits_of(rule, row, parts_of(plan, bucketed, stages))
+    sharded = [held for zero, held in held_by_zero(stages).items() if zero > 1]
+    parameters = sum(held.parameters for held in sharded)
+    experts = sum(held.experts for held in sharded)
+    saved = saved_by_sharding(plan, rule, parameters, experts)
+    sizes = held_bytes(rule, visits, saved, parameters)
+    for visit, buffers in zip(visits, sizes, strict=True):
         part = visit.part
         is_sent = visit.is_reduced and part is not None and part.unit.stage == 3
         ends = None if part is None else (part.first, part.last)

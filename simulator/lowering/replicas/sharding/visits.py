@@ -252,7 +252,9 @@ class Order:
         return self.places[found] if found >= 0 else None
 
 
-def held_bytes(rule: Sharding, visits: tuple[Visit, ...]) -> tuple[Bytes, ...]:
+def held_bytes(
+    rule: Sharding, visits: tuple[Visit, ...], saved: Bytes, parameters: Count
+) -> tuple[Bytes, ...]:
     """Size of gathered parameters and of gradients on their way, by visit [B].
 
     During a visit of ZeRO-3 there are the units that are gathered, those gathered ahead
@@ -260,12 +262,21 @@ def held_bytes(rule: Sharding, visits: tuple[Visit, ...]) -> tuple[Bytes, ...]:
     message of them: its own, or that of the visit before. Of ZeRO-2 there are two
     buckets; of ZeRO-1, of layers that are not divided, and of ZeRO-2 that keeps whole
     gradients none: those are summed where they are. Whole gradients that wait for the
-    last micro-batch of their stage are there from its first on.
+    last micro-batch of their stage are there from its first on, in place of their
+    shards. A gradient is either whole or sharded, so ZeRO-2 never holds more of them
+    than ZeRO-1 does.
+
+    Args:
+        rule: how states are sharded.
+        visits: of a rank.
+        saved: its whole gradients less its shards of them [B].
+        parameters: whose gradients those are [1].
     """
+    whole = [saved * (visit.summed and visit.summed / parameters) for visit in visits]
     if rule.stage < 3:
         buckets = [0.0, *(each for each in _scattered(rule, visits) if each)]
         most = max((one + then for one, then in pairwise(buckets)), default=0.0)
-        return tuple(rule.gradient * (most + visit.summed) for visit in visits)
+        return tuple(min(rule.gradient * most + each, saved) for each in whole)
     order = Order(rule, visits)
     found: list[Bytes] = []
     before = 0.0
@@ -273,7 +284,7 @@ def held_bytes(rule: Sharding, visits: tuple[Visit, ...]) -> tuple[Bytes, ...]:
         visit = visits[place]
         ahead = (visits[each] for each in order.ahead(place, rule.prefetch))
         held = rule.element * (visit.held + sum(_gathered(each) for each in ahead))
-        held += rule.gradient * (max(reduced, before) + visit.summed)
+        held += rule.gradient * max(reduced, before) + whole[place]
         if visit.part and visit.part.unit.stage == rule.stage:
             held += rule.element * reduced
         found.append(held)
