@@ -123,3 +123,20 @@ def test_dedicated_servers_cost_money_and_energy(scheme):
         with_servers = hourly(dedicated_servers=True, servers=count)
         host = count * 0.5 * 8 * 700 * 1.2
         assert with_servers == pytest.approx((money * (1 + count / 16), watts + host))
+
+
+def test_a_plan_sets_the_price_and_power_of_its_servers():
+    served = {"synchronization.scheme": "parameter-server", "model.name": "gpt2-xl"}
+    served |= {"synchronization.dedicated_servers": True, "run.cooling": 0}
+    cost = predicted({**served, "run.server_price": 3, "run.server_power": "1 kW"}).cost
+    hourly = 16 * rates.price(H100).value + 2 * 3
+    assert cost.money == pytest.approx(hourly * cost.time_s / 3600)
+    assert cost.energy_j == pytest.approx((16 * 700 * 1.5 + 2000) * cost.time_s)
+
+
+def test_automatic_defaults_fit_the_smallest_device():
+    short = {"model.sequence_length": 2048, "batch.global": 64}
+    assert predicted(short).memory_peak_bytes > catalogue.device(SMALL).memory
+    result = predicted(short, on={0: SMALL})
+    assert (result.status, result.memory_device.name) == ("completed", SMALL)
+    assert result.job.plan.batch.micro == result.plan.batch.micro

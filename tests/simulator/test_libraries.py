@@ -310,11 +310,16 @@ def test_the_manual_has_the_memory_and_the_time_of_each(library):
 
 def test_bert_under_autocast_needs_the_memory_that_was_measured():
     # FlagPerf, training/nvidia/bert_hf-pytorch/README.md @1b5a030: 36.1 of 40.0 GiB.
+    # It ran PyTorch 1.13, whose zero_grad keeps the gradients.
     plan = Plan.from_mapping(
         {
             "model": {"name": "bert-large"},
             "batch": {"global": 160, "micro": 20},
-            "training": {"library": "hf-ddp", "precision": "fp16"},
+            "training": {
+                "library": "hf-ddp",
+                "precision": "fp16",
+                "set_to_none": False,
+            },
             "cluster": {"device": "a100-sxm4-40gb", "devices_per_node": 8},
         }
     )

@@ -52,12 +52,12 @@ def test_hybrid_sharding_divides_by_its_group():
 
 
 @pytest.mark.parametrize("zero", [2, 3])
-def test_whole_gradients_wait_beside_their_parts_for_the_last_microbatch(zero):
+def test_whole_gradients_replace_their_shards_until_the_last_microbatch(zero):
     each = parts(zero)
     last = parts(zero, **{"parallelism.reduce_each": False})
     assert last.gradients == each.gradients == 2 * PARAMETERS / N
     buckets = each.buffers if zero == 2 else 0  # none where sums are whole
-    assert last.buffers == each.buffers - buckets + 2 * PARAMETERS
+    assert last.buffers == each.buffers - buckets + 2 * PARAMETERS - last.gradients
 
 
 def test_zero_2_has_whole_gradients_of_one_stage_at_a_time():

@@ -9,6 +9,9 @@ from torch.distributed._tools.mem_tracker import MemTracker  # noqa: E402
 
 from rehearsal import Plan, simulate  # noqa: E402
 
+# Only totals are read, not the tracker's statistics by module.
+pytestmark = pytest.mark.filterwarnings("ignore:The module hierarchy tracking")
+
 HIDDEN, FFN, LAYERS, HEADS, VOCABULARY, LENGTH = 128, 384, 4, 4, 256, 64
 
 

@@ -39,14 +39,24 @@ class RunSection(Section):
     )
     price: _Price | None = Field(
         default=None,
-        description="US dollars for an hour of a device; left out, what the catalogue"
-        " has for it, with a date.",
+        description="US dollars for an hour of a device, on every node; by default the"
+        " catalogue's dated price of each node's device.",
         examples=[2.5],
     )
     power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
         default=None,
-        description="Of a device while it trains; left out, what its data sheet"
-        " allows it.",
+        description="Power of a device while it trains, on every node; by default the"
+        " limit in the data sheet of each node's device.",
+    )
+    server_price: _Price | None = Field(
+        default=None,
+        description="US dollars for an hour of a dedicated parameter server; by default"
+        " an eighth of a GPU node's price, or that of one CPU in a cluster of CPUs.",
+    )
+    server_power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
+        default=None,
+        description="Power of a dedicated parameter server; by default that of a GPU"
+        " node without its GPUs, or of one CPU and its host.",
     )
     host_power: _Share = Field(
         default=0.5,

@@ -153,6 +153,12 @@ class TrainingSection(Section):
         " sums are wider (DeepSpeed's pipelines); left out, there is none.",
         examples=["fp32"],
     )
+    set_to_none: bool = Field(
+        default=True,
+        description="Whether PyTorch frees gradients after each step, as `zero_grad`"
+        " does since 2.0. It lowers the peak memory of a step with one micro-batch, no"
+        " pipeline and no ZeRO.",
+    )
     post_validation: bool = Field(
         default=False,
         description="Whether each pipeline rank steps before all have agreed on the"

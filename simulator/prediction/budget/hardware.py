@@ -55,6 +55,9 @@ def num_servers(plan: Plan) -> int:
 
 def server_price(plan: Plan, device_price: float) -> float:
     """Dollars per hour of one dedicated server, given those of a worker's device."""
+    assert plan.run
+    if plan.run.server_price is not None:
+        return plan.run.server_price
     name = plan.synchronization.server_device
     if name and (own := rates.price(catalogue.device(name).name)):
         return own.value
@@ -70,6 +73,8 @@ def server_power(plan: Plan, device_power: Watts) -> Watts:
     node without its GPUs.
     """
     assert plan.run
+    if plan.run.server_power is not None:
+        return plan.run.server_power
     name = plan.synchronization.server_device
     processor = catalogue.device(name).power if name else 0.0
     if not processor and plan.build_cluster().device.is_processor:

@@ -31,6 +31,7 @@ from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.micro_batches import possible_sizes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.prediction.memory.devices import fullest_device
 from rehearsal.simulator.prediction.memory.fit import fit
 from rehearsal.simulator.prediction.memory.peak import step_peak
 from rehearsal.simulator.prediction.results.of_step import predict_step
@@ -106,10 +107,12 @@ def _memory_savers(plan: Plan) -> Iterator[Plan]:
 def _fitting(plan: Plan, sizes: list[int]) -> list[Plan]:
     """The plan at each of `sizes` that fits, the largest first.
 
-    Memory grows with the size, so bisection finds the first one.
+    Memory grows with the size, so bisection finds the first one. The largest is tried
+    on its own: without accumulation, gradients may be absent at the peak.
     """
-    sized = [plan.with_micro_batches(size) for size in sizes]
-    return sized[bisect_left(sized, True, key=fits) :]
+    largest, *others = (plan.with_micro_batches(size) for size in sizes)
+    fitting = others[bisect_left(others, True, key=fits) :]
+    return [largest, *fitting] if fits(largest) else fitting
 
 
 def _step_time(plan: Plan) -> Seconds:
@@ -156,12 +159,10 @@ def _is_small(plan: Plan) -> bool:
 
 def _is_too_large(plan: Plan) -> bool:
     """Whether a plan would not fit if its memory were as small as it may be."""
-    found = staged(plan)
-    return fit(step_peak(found).parts, found.cluster.device.memory) == "no"
+    peak, device = fullest_device(plan)
+    return fit(peak.parts, device.memory) == "no"
 
 
 def fits(plan: Plan) -> bool:
     """Whether the fullest device of a plan has enough memory."""
-    found = staged(plan)
-    capacity = found.cluster.device.memory
-    return step_peak(found, capacity).parts.total <= capacity
+    return fullest_device(plan, stops_at_oom=True).share <= 1

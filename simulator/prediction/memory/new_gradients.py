@@ -27,7 +27,7 @@ def frees_gradients(plan: Plan) -> bool:
     """Whether the framework frees unsharded gradients between steps."""
     training = plan.training
     has_buffers = training.cuda_graph or training.fused_accumulation
-    return training.framework == "torch" and not has_buffers
+    return training.framework == "torch" and training.set_to_none and not has_buffers
 
 
 def new_gradients(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[Layer, Bytes]:
