@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -215,6 +216,45 @@ def test_ray_gets_short_rounds_as_it_returns_lists(monkeypatch):
         found = dict(there.each(double, range(40)))
     assert found == {number: 2 * number for number in range(40)}
     assert calls == ["ray://127.0.0.1:1", "shutdown"]
+
+
+RAY_TASK = """
+import pickle
+import ray
+from rehearsal.simulator.prediction.sweeping.clusters import version_task
+
+task = version_task(ray)  # only wrapped: `task.remote()` would start a cluster
+assert isinstance(task, ray.remote_function.RemoteFunction)
+print(pickle.loads(ray.cloudpickle.dumps(task._function))())
+assert not ray.is_initialized()
+"""
+
+
+@pytest.mark.skipif(find_spec("ray") is None, reason="needs ray[client]")
+def test_the_real_ray_remote_accepts_the_version_task():
+    """In a process of its own, since importing Ray changes `sys.path` and logging."""
+    command = [sys.executable, "-c", RAY_TASK]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.strip() == kept.code_version(), done.stderr
+    assert done.returncode == 0
+
+
+@pytest.mark.parametrize("kind", [ConnectionError, ValueError, RuntimeError])
+def test_rays_reason_for_not_connecting_is_shown(monkeypatch, kind):
+    pytest.importorskip("joblib")
+
+    def init(**options):
+        raise kind("its own reason")
+
+    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(init=init))
+    with pytest.raises(NoCluster, match=r"127\.0\.0\.1:1: its own reason"):
+        scale(small(), OVER, on="ray://127.0.0.1:1", fresh=True)
+
+
+def test_without_ray_the_client_extra_is_advised(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ray", None)
+    with pytest.raises(MissingOptional, match=r"pip install 'ray\[client\]'"):
+        scale(small(), OVER, on="ray://127.0.0.1:1", fresh=True)
 
 
 def test_addresses_are_checked_before_anyone_is_asked(simulate):

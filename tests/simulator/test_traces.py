@@ -137,6 +137,38 @@ def test_other_files_are_refused(tmp_path, text, problem):
         read_trace(file)
 
 
+@pytest.mark.parametrize("name", ["a.json", "a.json.gz"])
+def test_the_unpacked_size_is_limited(tmp_path, monkeypatch, name):
+    file = written(tmp_path / name, {"traceEvents": ON_GPU, "pad": " " * 2_000_000})
+    monkeypatch.setenv("REHEARSAL_MAX_TRACE_SIZE", "1 MB")
+    with pytest.raises(PlanError, match="larger than 1 MB unpacked"):
+        read_trace(file)
+    monkeypatch.setenv("REHEARSAL_MAX_TRACE_SIZE", "3 MB")
+    assert read_trace(file).num_steps == 2
+
+
+def test_unpacking_stops_at_the_default_limit(tmp_path):
+    """The damaged end of the file is never reached."""
+    file = tmp_path / "a.json.gz"
+    file.write_bytes(gzip.compress(b" " * 2**20) * 260 + b"damaged")
+    with pytest.raises(PlanError, match="larger than 256 MiB unpacked"):
+        read_trace(file)
+
+
+@pytest.mark.parametrize("key", ["ts", "dur"])
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), "NaN", None, 10**400])
+def test_a_time_that_is_not_finite_is_named(tmp_path, key, value):
+    events = [ON_CPU[0], {**event("cpu_op", "aten::add", 1, 2), key: value}]
+    with pytest.raises(PlanError, match=rf"event 2 \('aten::add'\) has {key} = "):
+        read_trace(written(tmp_path / "a.json", events))
+
+
+def test_a_step_without_duration_is_refused(tmp_path):
+    events = [event("cpu_op", "aten::mm", 10, 0)]
+    with pytest.raises(PlanError, match="no positive, finite duration"):
+        read_trace(written(tmp_path / "a.json", events))
+
+
 def test_instants_count_once():
     covered = Covered([(0.0, 2.0), (1.0, 3.0), (5.0, 6.0)])
     assert covered.within(0.5, 10.0) == 3.5

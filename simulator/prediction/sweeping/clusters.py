@@ -110,19 +110,39 @@ def _dask(address: str) -> Iterator[Backend]:
 
 @contextmanager
 def _ray(address: str) -> Iterator[Backend]:
-    ray = _loaded("ray", "ray")
+    ray = _loaded("ray", "ray[client]")
     _loaded("joblib", "rehearsal[sweep]")
     try:
         ray.init(address=f"ray://{address}", log_to_driver=False)
-    except ConnectionError:
-        raise NoCluster(f"no Ray cluster answers at {address}") from None
+    # Also raised: ValueError without the client extra, RuntimeError on other versions.
+    except (OSError, ValueError, RuntimeError) as error:
+        raise NoCluster(f"cannot connect to Ray at {address}: {error}") from None
     try:
-        _check(address, lambda: [ray.get(ray.remote(code_version).remote())])
+        _check(address, lambda: [_ray_version(ray, address)])
         import_module("ray.util.joblib").register_ray()
         cores = int(ray.cluster_resources().get("CPU", 1))
         yield Backend(cores, {"backend": "ray"}, can_stream=False)
     finally:
         ray.shutdown()
+
+
+def _ray_version(ray: Any, address: str) -> str:
+    try:
+        version: str = ray.get(version_task(ray).remote())
+    except ray.exceptions.RayError as error:
+        problem = f"workers of {address} cannot run rehearsal; is it installed there?"
+        raise NoCluster(f"{problem} Ray says: {error}") from None
+    return version
+
+
+def version_task(ray: Any) -> Any:
+    """Ray task that returns the code version of the worker that runs it."""
+    return ray.remote(_worker_version)
+
+
+def _worker_version() -> str:
+    # `ray.remote` takes plain functions only, and `code_version` is a cache object.
+    return code_version()
 
 
 def _check(address: str, versions: Callable[[], Iterable[str]]) -> None:
