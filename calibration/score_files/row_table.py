@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,8 +14,9 @@ from rehearsal.calibration.score_files.values import (
     is_near_whole,
     is_number,
     is_whole,
-    positive,
+    scaled,
 )
+from rehearsal.models.whole_numbers import whole
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.hints import choices
 from rehearsal.simulator.planning.text.overrides import parse_value
@@ -172,11 +174,10 @@ class _Cells:
             if not cell and name != self._main_quantity(name):
                 return
             try:
-                number = positive(cell, QUANTITIES.get(name, "s"))
+                unit = QUANTITIES.get(name, "s")
+                self.measured[name] = scaled(cell, unit, target.scale)
             except ValueError as error:
                 self._fault(target.column, str(error))
-            else:
-                self.measured[name] = target.scale * number
         elif target.key == "fit":
             if cell.lower() not in {"true", "false", "1", "0", ""}:
                 self._fault(target.column, f"takes true or false, got {shown(cell)}")
@@ -198,13 +199,13 @@ class _Cells:
 
     def derive(self, target: _Target, cell: str) -> None:
         """Set a plan key to a multiple of a cell; whole where the multiple is."""
-        value = parse_value(cell)
-        if not is_number(value):
+        value: Any = whole(parse_value(cell))
+        if not is_number(value) or not isfinite(value * target.scale):
             self._fault(target.column, f"takes a number, got {shown(cell)}")
             return
-        scaled = value * target.scale
-        is_whole_multiple = is_near_whole(scaled)
-        self.overrides[target.key] = round(scaled) if is_whole_multiple else scaled
+        product = value * target.scale
+        is_whole_multiple = is_near_whole(product)
+        self.overrides[target.key] = round(product) if is_whole_multiple else product
 
     def _fault(self, column: str, problem: str) -> None:
         self.reading.fault_at(self.place, column, problem)

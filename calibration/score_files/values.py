@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import re
 
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.topologies.units import UnitError, parse_quantity
+
+_NUMBER = re.compile(r"[\d._]+(?:[eE][-+]?\d+)?")
 
 
 def positive(value: object, unit: str) -> float:
@@ -29,6 +32,25 @@ def positive(value: object, unit: str) -> float:
             raise ValueError(str(error)) from None
     if not math.isfinite(number) or number <= 0:
         raise ValueError(f"must be above zero, got {shown(value)}")
+    return number
+
+
+def scaled(cell: str, unit: str, scale: float) -> float:
+    """A measured cell in SI units; `scale` converts the cells that have no unit.
+
+    Raises:
+        ValueError: it is no positive number, or its unit contradicts the scale.
+
+    >>> scaled("9", "s", 0.5), scaled("9 ms", "s", 0.001)
+    (4.5, 0.009)
+    """
+    number = positive(cell, unit)
+    if scale == 1 or _plain_number(cell) is not None:
+        return scale * number
+    one_unit = _NUMBER.sub("1", cell, count=1)
+    if not math.isclose(positive(one_unit, unit), scale):
+        problem = f"{shown(cell)} has a unit, and its column has scale = {scale:g}"
+        raise ValueError(f"{problem}; remove the unit or the scale")
     return number
 
 

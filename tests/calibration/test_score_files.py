@@ -57,6 +57,28 @@ def faults_of(path, reader=read_score_file):
 # -- what is read ----------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("cell", ["9", "9 ms", "9ms", "0.9e1 ms"])
+def test_a_unit_in_a_cell_is_not_scaled_again(write, cell):
+    table = f"batch,micro,time_ms\n64,64,{cell}\n"
+    (row,) = read_score_file(write(TABLE + COLUMNS, table)).rows
+    assert row.measured == {"step_time_s": pytest.approx(0.009)}
+
+
+def test_a_unit_that_contradicts_the_scale_is_refused(write):
+    said = faults_of(write(TABLE + COLUMNS, "batch,micro,time_ms\n64,64,9 s\n"))
+    assert "rows.csv:2" in said
+    assert "has a unit, and its column has scale = 0.001" in said
+
+
+def test_a_scaled_plan_key_takes_finite_numbers_in_any_spelling(write):
+    text = TABLE + COLUMNS.replace('"batch.global"', '{to="batch.global", scale=2}')
+    (row,) = read_score_file(write(text, 'batch,micro,time_ms\n"1,024",64,9\n')).rows
+    assert row.overrides["batch.global"] == 2048
+    for cell in ("nan", "inf"):
+        table = f"batch,micro,time_ms\n{cell},64,9\n"
+        assert "takes a number" in faults_of(write(text, table))
+
+
 def test_rows(write):
     file = read_score_file(
         write(

@@ -11,6 +11,7 @@ from typing import Any
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.machine import Place, place
+from rehearsal.simulator.interop.importing.numbers import flag, integer
 from rehearsal.topologies.units import format_quantity
 
 _BATCH = ("train_batch_size", "train_micro_batch_size_per_gpu")
@@ -120,23 +121,25 @@ def _read_network(draft: Draft, name: str) -> None:
 def _read_states(zero: Mapping[str, Any], draft: Draft) -> set[str]:
     """ZeRO: its stage, what is on the host, its buckets."""
     found = {"zero_optimization.stage"}
-    stage = zero.get("stage", 0)
-    if isinstance(stage, str) and stage != "auto":
-        draft.leave(f"zero_optimization.stage = {stage}", "a name, no number: 0")
-    stage = stage if isinstance(stage, int) and 0 <= stage <= 3 else 0
+    given = zero.get("stage", 0)
+    stage = integer(given)
+    if stage not in range(4):
+        stage = 0
+        if given != "auto":
+            draft.leave(f"zero_optimization.stage = {given}", "no stage from 0 to 3: 0")
     draft.set("parallelism.zero", stage)
     host = zero.get("offload_optimizer")
     is_on_host = isinstance(host, Mapping) and host.get("device") in {"cpu", "nvme"}
-    if is_on_host or zero.get("cpu_offload") is True:
+    if is_on_host or flag(zero.get("cpu_offload")):
         draft.set("training.offload", True)
         found |= {"zero_optimization.cpu_offload"}
         if isinstance(host, Mapping) and set(host) <= {"device", "pin_memory"}:
             found.add("zero_optimization.offload_optimizer")
-    if stage == 2 and zero.get("overlap_comm") is True:
+    if stage == 2 and flag(zero.get("overlap_comm")):
         draft.set("synchronization.overlap", True)
         found.add("zero_optimization.overlap_comm")
-    elements = zero.get("reduce_bucket_size")
-    if stage in {1, 2} and isinstance(elements, int | float) and elements >= 1:
+    elements = _count(zero.get("reduce_bucket_size"))
+    if stage in {1, 2} and elements:
         bucket = format_quantity(2.0 * elements, "B", 3)
         draft.set("synchronization.bucket", bucket)
         found.add("zero_optimization.reduce_bucket_size")
@@ -147,12 +150,14 @@ def _read_formats(content: Mapping[str, Any], draft: Draft) -> set[str]:
     precision, used = "fp32", set()
     for name, others in (("fp16", ("fp16",)), ("bf16", ("bf16", "bfloat16"))):
         for spelling in others:
-            enabled = _table(content, spelling).get("enabled")
-            if enabled is True or (isinstance(enabled, str) and precision == "fp32"):
+            given = _table(content, spelling).get("enabled")
+            enabled = flag(given)
+            is_open = enabled is None and isinstance(given, str)  # such as "auto"
+            if enabled or (is_open and precision == "fp32"):
                 precision = name
-            if isinstance(enabled, bool):
+            if enabled is not None:
                 used.add(f"{spelling}.enabled")
-    if precision == "fp32" and _table(content, "amp").get("enabled") is True:
+    if precision == "fp32" and flag(_table(content, "amp").get("enabled")):
         precision = "fp16"
         used.add("amp.enabled")
     draft.set("training.precision", precision)
@@ -206,5 +211,4 @@ def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
 
 def _count(value: object) -> int:
     """A whole number above 0, or 0 for anything else, such as `"auto"`."""
-    is_number = isinstance(value, int) and not isinstance(value, bool)
-    return value if is_number and isinstance(value, int) and value > 0 else 0
+    return max(integer(value) or 0, 0)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from rehearsal.simulator.interop.importing.numbers import integer
 from rehearsal.simulator.planning.text.dumping import toml_value
 
 _TABLES = (
@@ -61,8 +62,8 @@ class Draft:
 
     def number(self, key: str, default: int = 1) -> int:
         """A whole number of the plan so far."""
-        value = self.values.get(key, default)
-        return value if isinstance(value, int) else default
+        value = integer(self.values.get(key))
+        return default if value is None else value
 
     def mapping(self) -> dict[str, Any]:
         """Tables as a plan takes them."""

@@ -8,8 +8,10 @@ from typing import Any
 
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.machine import Place, place
+from rehearsal.simulator.interop.importing.numbers import flag, integer
 from rehearsal.simulator.interop.importing.stages import divide_blocks
 from rehearsal.simulator.interop.importing.torchtitan_networks import network_of
+from rehearsal.simulator.planning.text.dumping import toml_value
 
 _SIZE = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _PER_NODE = 8
@@ -65,6 +67,7 @@ class _Settings:
     def __init__(self, tables: Mapping[str, Any]) -> None:
         self.values = dict(_flat(tables, ""))
         self.used: set[str] = set()
+        self.unreadable: dict[str, Any] = {}  # with the default that was taken
 
     def get(self, name: str, default: Any) -> Any:
         """Value of a key in whichever table it was, or its default."""
@@ -75,13 +78,15 @@ class _Settings:
         return default
 
     def at(self, key: str, default: Any) -> Any:
-        """Value of a dotted key, or its default if it is missing or of another type."""
+        """Value of a dotted key as the default's type, or else that default."""
         self.used.add(key)
         value = self.values.get(key, default)
-        same = isinstance(value, type(default)) and (
-            isinstance(value, bool) == isinstance(default, bool)
-        )
-        return value if same else default
+        if isinstance(default, int):
+            value = flag(value) if isinstance(default, bool) else integer(value)
+        if isinstance(value, type(default)):
+            return value
+        self.unreadable[key] = default
+        return default
 
 
 def _flat(tables: Mapping[str, Any], path: str) -> Iterator[tuple[str, Any]]:
@@ -107,7 +112,10 @@ def read_torchtitan(tables: Mapping[str, Any], text: str, draft: Draft) -> None:
     steps = settings.get("steps", 0)
     draft.set("run.steps", steps if steps > 0 else None)
     for key, value in settings.values.items():
-        if key not in settings.used:
+        if key in settings.unreadable:
+            default = toml_value(settings.unreadable[key])
+            draft.leave(f"{key} = {_short(value)}", f"wrong type, taken as {default}")
+        elif key not in settings.used:
             draft.leave(f"{key} = {_short(value)}", _reason(key))
 
 
@@ -168,13 +176,13 @@ def _read_schedule(settings: _Settings, draft: Draft, layers: int) -> None:
 
 def _read_recomputation(settings: _Settings, draft: Draft) -> None:
     mode = settings.at("activation_checkpoint.mode", "selective")
-    option = str(settings.values.get("activation_checkpoint.selective_ac_option", "2"))
+    every = integer(settings.values.get("activation_checkpoint.selective_ac_option", 2))
     settings.used.add("activation_checkpoint.selective_ac_option")
     if mode in {"none", "full"}:
         draft.set("parallelism.recompute", mode)
-    elif mode == "selective" and option.isdecimal() and int(option) > 0:
+    elif mode == "selective" and every is not None and every > 0:
         draft.set("parallelism.recompute", "none")
-        chosen = {"match": "block", "blocks": f"::{option}", "recompute": "full"}
+        chosen = {"match": "block", "blocks": f"::{every}", "recompute": "full"}
         draft.set("parallelism.layers", [chosen])
     elif mode != "selective":
         draft.leave(f"activation_checkpoint.mode = {_short(mode)}", "as `selective`")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from rehearsal.simulator.interop.importing.numbers import integer
 from rehearsal.simulator.interop.importing.shell.expansion import is_unknown, readable
 
 
@@ -57,12 +58,9 @@ class Options:
         value = self.text(*names)
         if value is None:
             return None
-        try:
-            number = float(value.replace("_", ""))
-            if number >= 0 and number == int(number):  # -1 is what a checkpoint has
-                return int(number)
-        except (ValueError, OverflowError):
-            pass
+        number = integer(value)
+        if number is not None and number >= 0:  # -1 is what a checkpoint has
+            return number
         self.unknown.append(self.shown(names[0]))
         return None
 
@@ -78,7 +76,8 @@ class Options:
     def largest(self, name: str) -> int | None:
         """Largest of an option's whole numbers."""
         values = self._given.get(name, []) if self.has(name) else []
-        return max((int(value) for value in values if value.isdecimal()), default=None)
+        numbers = (integer(value.strip("'\"")) for value in values)
+        return max((n for n in numbers if n is not None and n >= 0), default=None)
 
     def shown(self, name: str) -> str:
         """An option as the command has it."""
