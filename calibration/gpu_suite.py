@@ -58,7 +58,6 @@ def run(folder: Path, device: str, grid: str, budget: Seconds) -> dict[str, Any]
     quieten()
     folder.mkdir(parents=True, exist_ok=True)
     profile, begin = folder / "gpu.toml", time.monotonic()
-    keep_backup(profile)
     keep_backup(folder / "results.toml")
     results: dict[str, Any] = {"conditions": conditions(device), "skipped": []}
     formats = _FORMATS[device]

@@ -41,5 +41,4 @@ def run_program(command: click.Command, arguments: Sequence[str] | None) -> int:
 
 def keep_backup(path: Path) -> None:
     """Back up a file of measurements that is about to be replaced, and say where."""
-    if backup := back_up(path):
-        click.echo(f"kept the previous {path} as {backup}", err=True)
+    back_up(path, lambda line: click.echo(line, err=True))

@@ -6,7 +6,6 @@ from dataclasses import fields
 from functools import partial
 from html import escape
 from os import PathLike
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.output.reporting.frames import data_frame
@@ -16,6 +15,7 @@ from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.unread import Unread
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile import Profile
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Result(Unread, Prediction):
 
         page = page_of(self)
         if path is not None:
-            Path(path).write_text(page, encoding="utf-8")
+            write_text(path, page)
         return page
 
     def to_pandas(self) -> Any:

@@ -17,7 +17,7 @@ from rehearsal.calibration.machine.shapes import GRIDS
 from rehearsal.calibration.machine.sweep import Say, Sweep, to_stderr
 from rehearsal.calibration.measuring_conditions import conditions, quieten
 from rehearsal.simulator.errors import RehearsalError
-from rehearsal.simulator.process.writing import Draft
+from rehearsal.simulator.process.writing import Draft, back_up
 from rehearsal.topologies.units import Count, Seconds
 
 
@@ -45,7 +45,7 @@ def calibrate(  # noqa: PLR0913 - the options of a command
     in case the process is killed.
 
     Args:
-        out: file of the profile.
+        out: file of the profile; an existing one is first copied to `NAME.1.bak`.
         device: `cpu` or `cuda`.
         formats: of numbers, most wanted first.
         grid: which sizes, a name of `shapes.GRIDS`; those of the device if left out.
@@ -112,6 +112,7 @@ def calibrate(  # noqa: PLR0913 - the options of a command
     if not any(sweep.measured for sweep in sweeps.values()):
         raise KeyboardInterrupt
     is_complete = all(sweep.is_complete for sweep in sweeps.values())
+    back_up(out, say)
     draft.finish(text(is_complete=is_complete), is_whole=True)
 
 

@@ -48,6 +48,7 @@ from rehearsal.simulator.prediction.intervals.published import (
 )
 from rehearsal.simulator.prediction.step.job import plan_profile
 from rehearsal.simulator.process.progress import Progress
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
@@ -228,7 +229,7 @@ def main() -> None:
     """Write the file, and print the table of `docs/accuracy.md`."""
     files = [file for file in read_score_files([_PUBLISHED]) if not file.composed]
     fitted = fitted_profiles(files)
-    FILE.write_text(stored_text(measured_errors(files, fitted), fitted), "utf-8")
+    write_text(FILE, stored_text(measured_errors(files, fitted), fitted))
     published.cache_clear()
     sys.stdout.write(table_text())
 

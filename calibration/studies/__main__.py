@@ -40,7 +40,6 @@ from rehearsal.calibration.studies import (
     timed_plans,
     two_hosts,
 )
-from rehearsal.calibration.studies.real_drawing import PROFILE
 from rehearsal.calibration.studies.rows import (
     Row,
     contended,
@@ -139,7 +138,6 @@ def _timed(**options: Any) -> None:
 def _real(**options: Any) -> None:
     """Predict random plans, then run them with real kernels."""
     if not (options["resume"] or options["predict"]):
-        keep_backup(results.FOLDER / PROFILE)
         real_plans.profile()
     _study(real_plans, **options)
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, debug_option
-from rehearsal.simulator.cli.plans_and_results import announced
+from rehearsal.simulator.cli.options import FILE, check_outputs, debug_option
+from rehearsal.simulator.cli.plans_and_results import announced, say
 
 
 @click.command()
@@ -84,7 +84,9 @@ def calibrate(
     if logs:
         fit = import_module("rehearsal.calibration.nccl_tests.links").command
         out = out or Path("links.toml")
+        check_outputs(logs, out)
         with announced(out):
+            _keep_measured_kernels(out)
             fit(logs, out, changes)
         return
     if changes:
@@ -100,3 +102,11 @@ def calibrate(
     grid = "quick" if quick else None
     with announced(out):
         measure(out, grid=grid, budget=limit, **options)
+
+
+def _keep_measured_kernels(out: Path) -> None:
+    """Back up a measured profile, which a profile of links alone is to replace."""
+    from rehearsal.simulator.process.writing import back_up  # noqa: PLC0415 - keeps --help fast
+
+    if out.is_file() and b"[kernels." in out.read_bytes():
+        back_up(out, say)

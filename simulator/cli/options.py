@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -29,6 +29,19 @@ class _OutputFile(click.Path):
 
 
 FILE = _OutputFile(dir_okay=False, path_type=Path)
+
+
+def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
+    """Refuse an output that would replace an input or another output."""
+    taken = {os.path.realpath(path): "an input" for path in inputs}
+    for path in outputs:
+        if path is None or (path.exists() and not path.is_file()):  # pipes, devices
+            continue
+        real = os.path.realpath(path)
+        if real in taken:
+            raise click.UsageError(f"cannot write {path}: it is also {taken[real]}")
+        taken[real] = "another output"
+
 
 # `program` looks for the word itself: an error can come before options are parsed.
 debug_option = click.option(

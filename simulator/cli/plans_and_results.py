@@ -97,11 +97,17 @@ def check_picture(path: Path | None) -> None:
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[Path]:
-    """A file to write in a block, which becomes `path` once it is whole."""
-    from rehearsal.simulator.process.writing import whole_file
+def writing(path: Path, *, is_whole: bool = True) -> Iterator[Path]:
+    """A file to write in a block, which then atomically replaces `path`.
 
-    with announced(path), whole_file(path) as file:
+    Args:
+        path: of the output.
+        is_whole: False for interrupted work, which goes beside an existing file.
+    """
+    from rehearsal.simulator.process.writing import Draft, whole_file
+
+    place = Draft(path).place(is_whole=is_whole)
+    with announced(place), whole_file(place) as file:
         yield file
 
 

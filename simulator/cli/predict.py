@@ -7,7 +7,12 @@ from typing import Any
 import click
 
 from rehearsal.simulator.cli.group import DEFAULT
-from rehearsal.simulator.cli.options import FILE, json_option, plan_options
+from rehearsal.simulator.cli.options import (
+    FILE,
+    check_outputs,
+    json_option,
+    plan_options,
+)
 from rehearsal.simulator.cli.prediction import predict_plan
 
 
@@ -32,4 +37,6 @@ from rehearsal.simulator.cli.prediction import predict_plan
 @click.option("--unfolded", is_flag=True, hidden=True, help="Simulate every rank.")
 def predict(**options: Any) -> None:
     """Predict one plan and print a report (what `simulate PLAN.toml` does)."""
+    outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
+    check_outputs([options["plan"]], *outputs)
     predict_plan(**options)

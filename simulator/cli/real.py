@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, debug_option, json_option, set_option
+from rehearsal.simulator.cli.options import (
+    FILE,
+    check_outputs,
+    debug_option,
+    json_option,
+    set_option,
+)
 from rehearsal.simulator.cli.plans_and_results import load_any, print_json, writing
 
 if TYPE_CHECKING:
@@ -87,6 +93,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
         SimilaritySearchPlan,
     )
 
+    check_outputs([plan], options["checkpoint"])
     found = load_any(plan, changes)
     if isinstance(found, SimilaritySearchPlan):
         _run_search(found, options, as_json=as_json)
@@ -120,6 +127,7 @@ def validate(
     """Predict plans and run them, side by side; exit 4 if they sent something else."""
     if trace and len(plans) > 1:
         raise click.UsageError("--trace is of one plan; give one")
+    check_outputs(plans, trace)
     loaded = _loaded(plans, changes)
     validation = import_module("rehearsal.calibration.torch_engine.validation")
     chosen = import_module("rehearsal.calibration.torch_engine.running").Options(

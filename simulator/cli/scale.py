@@ -12,6 +12,7 @@ import click
 
 from rehearsal.simulator.cli.options import (
     FILE,
+    check_outputs,
     debug_option,
     engine_option,
     fresh_option,
@@ -75,6 +76,7 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
         [load_training(plan, changes, "scale") for plan in plans],
     )
     check_picture(plot)
+    check_outputs(plans, csv, plot)
     from rehearsal.simulator.analyses.scaling import scale as scaled
     from rehearsal.simulator.analyses.scaling import study
     from rehearsal.simulator.process.writing import Draft
@@ -99,12 +101,12 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
         print_json(scaling.to_json())
     else:
         print_result(scaling.text())
+    is_whole = not scaling.is_interrupted
     if csv and points:
-        is_whole = not scaling.is_interrupted
         with announced(draft.place(is_whole=is_whole)):
             draft.finish(scaling.to_csv(), is_whole=is_whole)
     if plot:
-        with writing(plot) as file:
+        with writing(plot, is_whole=is_whole) as file:
             scaling.plot(file)
     if scaling.is_interrupted:
         raise KeyboardInterrupt

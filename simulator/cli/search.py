@@ -12,6 +12,7 @@ import click
 
 from rehearsal.simulator.cli.options import (
     FILE,
+    check_outputs,
     debug_option,
     fresh_option,
     json_option,
@@ -101,6 +102,8 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter an option
     Compares degrees, schedules, micro-batches, recomputation and ZeRO stages; model,
     batch and hardware stay. Takes up to a minute or so.
     """
+    check_outputs([plan], csv)
+    check_outputs([], csv, write)  # --write may update the plan itself
     loaded = load_training(plan, changes, "search")
     counts = None if nodes is None else _numbers(nodes)
     values = ranges(over, together=True)
@@ -118,11 +121,12 @@ def search(  # noqa: PLR0913, PLR0917 - one parameter an option
         print_json(found.to_json())
     else:
         print_result(found.text())
+    is_whole = not found.is_interrupted
     if csv:
-        with writing(csv) as file:
+        with writing(csv, is_whole=is_whole) as file:
             file.write_text(found.to_csv(), encoding="utf-8")
     if write and found.best:
-        with writing(write) as file:
+        with writing(write, is_whole=is_whole) as file:
             file.write_text(found.best.dump(), encoding="utf-8")
     if found.is_interrupted:
         raise KeyboardInterrupt

@@ -59,19 +59,19 @@ def write_text(path: str | os.PathLike[str], text: str) -> None:
         file.write_text(text, encoding="utf-8")
 
 
-def back_up(path: Path) -> Path | None:
-    """Copy a file to the first free `NAME.1.bak`, `NAME.2.bak`, ... and return that.
+def back_up(path: Path, say: Callable[[str], None]) -> None:
+    """Copy a file to the first free `NAME.1.bak`, `NAME.2.bak`, ..., and say so.
 
-    Returns None if there is nothing to lose: no regular file, or an empty one.
+    Does nothing if there is nothing to lose: no regular file, or an empty one.
     """
     is_stream = _OPEN_FILE.fullmatch(os.fspath(path))
     if is_stream or not path.is_file() or not path.stat().st_size:
-        return None
+        return
     names = (path.with_name(f"{path.name}.{number}.bak") for number in count(1))
     backup = next(name for name in names if not name.exists())
     with whole_file(backup) as file:
         shutil.copyfile(path, file)
-    return backup
+    say(f"kept the previous {path} as {backup}")
 
 
 def _is_written_directly(path: Path, target: Path) -> bool:

@@ -107,13 +107,30 @@ def test_an_interruption_keeps_what_is_finished(tmp_path):
     assert "relu activation forward" in table["kernels"]["fp32"]["points"]
 
 
+def test_an_error_keeps_what_is_finished_beside_the_old_profile(tmp_path):
+    out = tmp_path / "machine.toml"
+    out.write_text("old")
+
+    def failing(line):
+        if "operators of mlp" in line:
+            raise MemoryError
+
+    with pytest.raises(MemoryError):
+        calibrate(out, grid="toy", with_links=False, say=failing)
+    assert out.read_text() == "old"
+    table = tomllib.loads((tmp_path / "machine.partial.toml").read_text())
+    assert "relu activation forward" in table["kernels"]["fp32"]["points"]
+
+
 def test_every_operator_of_a_network_is_measured(tmp_path):
     """A kernel without a curve would be priced by the roofline alone."""
     sweep = Sweep(clock=QUICK, say=lambda _: None)
     sweep.network(GPT, 2)
     table, share = sweep.table(), Share(2, element=4.0)
     out = tmp_path / "any.toml"
+    out.write_text("old")
     calibrate(out, grid="toy", budget=60, with_links=False, say=lambda _: None)
+    assert (tmp_path / "any.toml.1.bak").read_text() == "old"
     model = plan_of(GPT, 2, out).build_model()
     for layer in model.layers:
         for operator in layer.operators:

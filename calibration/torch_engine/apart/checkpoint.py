@@ -8,15 +8,14 @@ steps are in `states/outer/`. Format 1 has no states: they begin anew.
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from zipfile import BadZipFile
 
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.process.writing import whole_file
 
 if TYPE_CHECKING:
     import numpy as np
@@ -43,7 +42,7 @@ def save(path: Path, checkpoint: Checkpoint) -> None:
     """Replace a file at once by a whole new one, which is written beside it."""
     import numpy as np  # noqa: PLC0415 - only ranks and resumed runs need it
 
-    with _beside(path) as other, other.open("wb") as file:
+    with whole_file(path) as other, other.open("wb") as file:
         numbers = {_FORMAT: FORMAT, _STEPS: checkpoint.steps}
         states = {
             f"{_STATES}/{optimizer}/{name}": row
@@ -100,14 +99,3 @@ def _states_in(
         _, optimizer, name = place.split("/")
         states.setdefault(optimizer, {})[name] = arrays.pop(place)
     return states
-
-
-@contextmanager
-def _beside(path: Path) -> Iterator[Path]:
-    """A file beside another, which it replaces if all went well."""
-    other = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        yield other
-        other.replace(path)
-    finally:
-        other.unlink(missing_ok=True)

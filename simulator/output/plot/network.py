@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.graphs.arrays import Booleans, Floats
 from rehearsal.topologies.graphs.network import Network
 
@@ -72,7 +73,8 @@ def draw(
         _draw_failed(axes, network, place, sorted(failed))
         if file:
             metadata: dict[str, Any] = {"Date": None} if file.suffix == ".svg" else {}
-            figure.savefig(file, metadata=metadata, dpi=160)
+            with whole_file(file) as new:
+                figure.savefig(new, metadata=metadata, dpi=160)
     return figure
 
 

@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.node_devices import device_counts
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.process.writing import whole_file
 
 # Part of the step: its name and its colour, told apart by colour-blind readers too.
 PARTS = {
@@ -77,7 +78,8 @@ def finished(draw: Callable[[], Figure], path: str | os.PathLike[str] | None) ->
         figure = draw()
         if path is not None:
             metadata = _METADATA[Path(path).suffix.lower()]
-            figure.savefig(path, metadata=metadata, facecolor="white")
+            with whole_file(Path(path)) as file:
+                figure.savefig(file, metadata=metadata, facecolor="white")
     return figure
 
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.primitives.workload import Body
+from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.units import number_in
 
 
@@ -75,11 +76,11 @@ def write_trace(result: Prediction, path: str | Path) -> None:
 
 def write_document(document: Mapping[str, Any], path: Path) -> None:
     """Write a trace; a name that ends in `.gz` is compressed, the same every time."""
-    text = json.dumps(document)
+    content = json.dumps(document).encode()
     if path.suffix == ".gz":
-        path.write_bytes(gzip.compress(text.encode(), mtime=0))
-    else:
-        path.write_text(text, encoding="utf-8")
+        content = gzip.compress(content, mtime=0)
+    with whole_file(path) as file:
+        file.write_bytes(content)
 
 
 def metadata_event(kind: str, rank: int, thread: int, name: str) -> dict[str, Any]:

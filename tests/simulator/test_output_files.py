@@ -1,0 +1,96 @@
+"""A command or call that fails, or is interrupted, leaves the user's files intact."""
+
+import os
+from dataclasses import replace
+from importlib import import_module
+
+import pytest
+
+from rehearsal import simulate as predicted
+from rehearsal.simulator.output.plot import plot_breakdown
+from rehearsal.simulator.output.reporting.trace import write_trace
+from tests.laws.small_plans import plan
+
+PLAN = """
+[model]
+family = "mlp"
+widths = [64, 64]
+[batch]
+global = 8
+[cluster]
+device = "a100-sxm4-80gb"
+"""
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "plan.toml").write_text(PLAN)
+    (tmp_path / "old.csv").write_text("old")
+    return tmp_path
+
+
+def contents(folder):
+    return {path.name: path.read_text() for path in folder.iterdir() if path.is_file()}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "plan.toml --html plan.toml",
+        "plan.toml --trace ./plan.toml",
+        "plan.toml --trace old.csv --html old.csv",
+        "scale plan.toml --over batch.global=8,16 --csv plan.toml",
+        "search plan.toml --csv plan.toml",
+        "search plan.toml --csv old.csv --write old.csv",
+        "run plan.toml --checkpoint plan.toml",
+        "validate plan.toml --trace plan.toml",
+        "calibrate --from-nccl-tests old.csv --out old.csv",
+    ],
+)
+def test_an_output_replaces_no_input_or_other_output(folder, simulate, command):
+    before = contents(folder)
+    code, _, said = simulate(*command.split())
+    assert (code, contents(folder)) == (2, before)
+    assert "it is also" in said
+
+
+def test_an_interrupted_search_writes_beside_older_files(folder, simulate, monkeypatch):
+    module = import_module("rehearsal.simulator.analyses.search")
+    search = module.search
+    monkeypatch.setattr(
+        module, "search", lambda *a, **k: replace(search(*a, **k), is_interrupted=True)
+    )
+    before = contents(folder)
+    words = ("search", "plan.toml", "--csv", "old.csv", "--write", "plan.toml")
+    assert simulate(*words)[0] == 130
+    after = contents(folder)
+    assert before.items() <= after.items()
+    assert after.keys() - before.keys() == {"old.partial.csv", "plan.partial.toml"}
+
+
+def test_a_link_fit_backs_up_a_measured_profile(folder, simulate):
+    measured = "[kernels.fp32]\nlaunch = '5 us'\n"
+    (folder / "machine.toml").write_text(measured)
+    simulate("calibrate", "--from-nccl-tests", "old.csv", "--out", "machine.toml")
+    assert (folder / "machine.toml.1.bak").read_text() == measured
+
+
+@pytest.mark.parametrize(
+    ("name", "write"),
+    [
+        ("a.json", write_trace),
+        ("a.svg", plot_breakdown),
+        ("a.html", lambda result, path: result.to_html(path)),
+    ],
+)
+def test_a_full_disk_leaves_the_old_file(tmp_path, monkeypatch, name, write):
+    def full(_):
+        raise OSError(28, "No space left on device")
+
+    result = predicted(plan())
+    (tmp_path / name).write_text("old")
+    monkeypatch.setattr(os, "fsync", full)
+    with pytest.raises(OSError, match="No space"):
+        write(result, tmp_path / name)
+    assert contents(tmp_path) == {name: "old"}
