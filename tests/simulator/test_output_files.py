@@ -19,6 +19,7 @@ widths = [64, 64]
 global = 8
 [cluster]
 device = "a100-sxm4-80gb"
+devices_per_node = 2
 """
 
 
@@ -63,7 +64,8 @@ def test_an_interrupted_search_writes_beside_older_files(folder, simulate, monke
     )
     before = contents(folder)
     words = ("search", "plan.toml", "--csv", "old.csv", "--write", "plan.toml")
-    assert simulate(*words)[0] == 130
+    code, _, said = simulate(*words)
+    assert code == 130, said
     after = contents(folder)
     assert before.items() <= after.items()
     assert after.keys() - before.keys() == {"old.partial.csv", "plan.partial.toml"}

@@ -31,6 +31,32 @@ def test_plans_that_no_one_writes(tmp_path, text, problem):
     assert time.process_time() - begin < 1
 
 
+PLAN = """
+[model]
+name = "gpt2"
+[batch]
+global = 8
+[cluster]
+device = "a100-sxm4-80gb"
+"""
+
+
+def test_a_million_leading_blanks_are_read(tmp_path):
+    """A pattern that backtracks over them would take an hour."""
+    path = tmp_path / "plan.toml"
+    path.write_text(PLAN + " " * 1_000_000 + "nodes = 2\n")
+    assert Plan.load(path).cluster.nodes == 2
+
+
+@pytest.mark.parametrize("template", ["{}x", "x{}y", "x{}y ="])
+@pytest.mark.parametrize("blank", [" ", "\t"])
+def test_a_syntax_error_among_a_million_blanks_is_found(tmp_path, template, blank):
+    path = tmp_path / "plan.toml"
+    path.write_text(template.format(blank * 1_000_000))
+    with pytest.raises(PlanError, match=r"plan\.toml:1:"):
+        Plan.load(path)
+
+
 def test_long_arrays_are_no_tables_and_no_keys():
     cables = "".join(f'["host {n}", "host {n + 1}"],\n' for n in range(1000))
     flows = "".join(

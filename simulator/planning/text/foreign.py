@@ -27,7 +27,7 @@ _KINDS: tuple[tuple[str, str, str], ...] = (
         "`simulate calibrate --from-nccl-tests` fits links to it",
     ),
     (
-        r"[^=\[#]*[,;\t][^=\[#]*[,;\t]",
+        r"(?:[^=\[#,;\t]*+[,;\t]){2}",
         "is a table, and a plan is TOML",
         "a score file names it as table: `simulate score FILE`",
     ),

@@ -8,7 +8,8 @@ from rehearsal.simulator.errors import Fault
 
 _MOST_KEYS = 250  # of a table, and tables of a file; plans have a fifth of that
 _MOST_NAMES = 32  # of a heading
-_DEEP = re.compile(rf"\s*\[*(?:[^=\"'#.,]+\.){{{_MOST_NAMES}}}")
+# Possessive, since backtracking into a long run of blanks takes quadratic time.
+_DEEP = re.compile(rf"\s*+\[*+(?:[^=\"'#.,]+\.){{{_MOST_NAMES}}}")
 _TABLE = re.compile(r"\s*(\[?)\[[\w\s.-]+\]")
 _KEY = re.compile(r"\s*[\w.\"'-]+\s*=")
 

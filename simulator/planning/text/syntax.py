@@ -10,7 +10,7 @@ from rehearsal.simulator.planning.tables.value_types import shown
 _AT = re.compile(
     r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL
 )
-_KEY_VALUE = re.compile(r"\s*([^=#\[\]]+?)\s*=\s*(.*)")
+_KEY_VALUE = re.compile(r"\s*+([^=#\[\]]++)=(.*)")
 _HUGE_NUMBER = re.compile(r"\d{4301}")
 
 
@@ -34,7 +34,7 @@ def syntax_fault(text: str, message: str) -> Fault:
 def _advice(message: str, line: str) -> tuple[str, str, bool]:
     """Problem, remedy, and whether the place is the beginning of the line."""
     pair = _KEY_VALUE.match(line)
-    key = pair[1] if pair else "KEY"
+    key = pair[1].rstrip() if pair else "KEY"
     value = pair[2].partition("#")[0].strip() if pair else ""
     quoted = f'write {key} = "{value}"'
     is_text = bool(value) and value[0] not in "\"'[{"
