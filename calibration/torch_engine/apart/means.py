@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.tables.value_types import Scheme
 from rehearsal.simulator.prediction.runs.exchanged import in_step, period_of
 
 _KEPT = 0.5  # of what a worker has learnt while a mean was on its way
-_PAYLOADS = {"fp32": torch.float32, "fp16": torch.float16}
+_PAYLOADS = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 
 
 def outer_step(scheme: Scheme, common: nn.Parameter) -> torch.optim.Optimizer:

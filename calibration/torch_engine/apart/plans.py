@@ -13,7 +13,7 @@ from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 _BEYOND = "is simulated, but not run yet"
-_WIDE = ("fp32", "fp16")  # payloads that gloo and NCCL add up
+_WIDE = ("fp32", "fp16", "bf16")  # payloads that gloo and NCCL add up
 _OF_ONE = {"sandblaster", "project-adam", "gossip"}  # device a worker
 _UNBALANCED = ("wheel", "random")  # some workers send more often than others
 

@@ -98,8 +98,10 @@ class CompressedSums(AllReduce):
     def bucket_messages(self, bucket: Bucket) -> tuple[Item, ...]:
         """Collectives of a bucket, and the kernels between them."""
         first, *later, _ = self._of_bucket(bucket)
-        rest = (item for each in later for item in (*each.works, *each.messages))
-        return *first.messages, *rest
+        items: list[Item] = [*first.messages]
+        for works, messages in later:
+            items += [*works, *messages]
+        return tuple(items)
 
     @override
     def late_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[Item, ...]:

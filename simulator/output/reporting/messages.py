@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.simulator.prediction.results.messages import Kind, Messages, mean_count
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.runs.transfers import WorkerMessages
 from rehearsal.topologies.units import Bytes, Count, format_quantity
 
 _MOST_LINES = 8
@@ -15,7 +16,8 @@ _MOST_LINES = 8
 def messages_text(result: Prediction) -> str:
     """A table of messages, those first that the step waits for longest.
 
-    Sizes that are run alike share a line. Algorithms are shown where there is a choice.
+    Exchanges between workers lead the table. Sizes that are run alike share a line.
+    Algorithms are shown where there is a choice.
     """
     rows, slowed = result.messages
     alike: dict[Kind, list[Messages]] = {}
@@ -31,7 +33,7 @@ def messages_text(result: Prediction) -> str:
     if slowed:
         time = format_quantity(slowed, "s")
         cells.append(("kernels beside them", "", "", "", "", time))
-    ways = ["", *(_way(kind) if has_choice else "" for kind, _ in shown), ""]
+    ways = ["", *(_remark(*each, has_choice=has_choice) for each in shown), ""]
     lines = [
         f"    {line}  {way}".rstrip()
         for line, way in zip(aligned(cells, num_left=2), ways, strict=False)
@@ -46,6 +48,8 @@ def messages_text(result: Prediction) -> str:
 
 def _cells(kind: Kind, alike: Sequence[Messages]) -> tuple[str, ...]:
     axis = kind.axis if kind.op == "send" else f"{kind.axis} {kind.ranks}"
+    if _is_between_workers(alike):
+        axis = f"workers {kind.ranks}"
     return (
         kind.name,
         axis,
@@ -56,10 +60,10 @@ def _cells(kind: Kind, alike: Sequence[Messages]) -> tuple[str, ...]:
     )
 
 
-def _rank(kind: Kind, alike: Sequence[Messages]) -> tuple[float, float, str]:
+def _rank(kind: Kind, alike: Sequence[Messages]) -> tuple[bool, float, float, str]:
     """Place in the table; last bits of a time do not tell messages apart."""
     exposed, alone = (float(f"{t:.9g}") for t in (_exposed(alike), _alone(alike)))
-    return -exposed, -alone, kind.name
+    return not _is_between_workers(alike), -exposed, -alone, kind.name
 
 
 def _alone(alike: Sequence[Messages]) -> float:
@@ -70,8 +74,17 @@ def _exposed(alike: Sequence[Messages]) -> float:
     return sum(row.exposed_s for row in alike)
 
 
-def _way(kind: Kind) -> str:
-    return f"{kind.algorithm}, {kind.protocol}" if kind.algorithm else ""
+def _is_between_workers(alike: Sequence[Messages]) -> bool:
+    return isinstance(alike[0], WorkerMessages)
+
+
+def _remark(kind: Kind, alike: Sequence[Messages], *, has_choice: bool) -> str:
+    """The algorithm, or time and period of a message that is not sent every step."""
+    count = mean_count(alike)
+    if _is_between_workers(alike) and (every := float(f"{1 / count:.3g}")) > 1:
+        each = format_quantity(_alone(alike) / count, "s")
+        return f"{each} every {_number(every)} steps"
+    return f"{kind.algorithm}, {kind.protocol}" if kind.algorithm and has_choice else ""
 
 
 def _has_choice(result: Prediction) -> bool:

@@ -108,7 +108,7 @@ Scheme = Literal[
     "hogwild",
     "project-adam",
 ]
-Payload = Literal["fp32", "fp16", "int8", "int4"]
+Payload = Literal["fp32", "fp16", "bf16", "int8", "int4"]
 Compression = Literal[
     "fp16",
     "bf16",

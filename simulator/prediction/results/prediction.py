@@ -158,7 +158,8 @@ class Prediction:
     @property
     def messages(self) -> tuple[list[Messages], Seconds]:
         """Messages of the step by kind, and what kernels lose beside them [s]."""
-        return rounds_messages(self.known_from)
+        rows, slowed = rounds_messages(self.known_from)
+        return [*rows, *(self.run.messages if self.run else ())], slowed
 
     def to_json(self) -> dict[str, Any]:
         """Plain data, every number in SI base units."""

@@ -19,12 +19,13 @@ from rehearsal.simulator.prediction.runs.barrier import Barrier
 from rehearsal.simulator.prediction.runs.pieces import Piece
 from rehearsal.simulator.prediction.runs.run import Process
 from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.topologies.units import Bytes, Seconds
+from rehearsal.simulator.prediction.runs.transfers import Transfer
+from rehearsal.topologies.units import Bytes, PerSecond, Seconds
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.arrays import Floats
 
-PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "int8": 1.0, "int4": 0.5}
+PAYLOAD_BYTES = {"fp32": 4.0, "fp16": 2.0, "bf16": 2.0, "int8": 1.0, "int4": 0.5}
 _OUTER_STEP = 7  # reads of mean, momentum and outer; writes of these two and of x, read
 
 
@@ -84,6 +85,17 @@ class Means:
         """Means of each piece, of the workers that take them together."""
         link = Link(clock)
         return [Mean(link, self.members, exchange) for exchange in self._exchanges]
+
+    def transfers(self, rate: PerSecond) -> list[Transfer]:
+        """All-reduces of each size, if a worker averages all pieces so often."""
+        if self.members == 1:
+            return []
+        times = (each.time for each in self._exchanges)
+        pieces = Counter(zip(self._sizes, times, strict=True))
+        return [
+            Transfer("parameter", "all-reduce", self.members, size, count * rate, time)
+            for (size, time), count in pieces.items()
+        ]
 
     def on_links(self) -> Floats:
         """Bytes on every link between the plan's nodes, for one mean of all pieces."""

@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import Workers
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbors import Graph, spectral_gap
+from rehearsal.simulator.prediction.runs.transfers import WorkerMessages
 from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.hardware import Cluster, Device
@@ -73,6 +74,7 @@ class RunRecord:
         collisions: weights of a HOGWILD! step that another thread's step touches at the
             same time [1].
         links: what exchanges put on the links of the plan's graph; None without one.
+        messages: between workers, per global step.
     """
 
     plan: Plan
@@ -90,6 +92,7 @@ class RunRecord:
     neighbors: Graph | None = None
     collisions: Count | None = None
     links: LinkUse | None = None
+    messages: tuple[WorkerMessages, ...] = ()
 
     @property
     def steps_per_s(self) -> PerSecond:

@@ -34,6 +34,7 @@ from rehearsal.simulator.prediction.runs.schemes.gossip import gossip_graph
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.transfers import worker_messages
 from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.simulator.prediction.step.job import plan_profile
 from rehearsal.topologies.hardware import Device
@@ -151,6 +152,8 @@ def _result(
     )
     useful = (1 - record.lost) * steps_per_s
     step_time = setting.steps_per_batch / useful
+    exposed = max(1 - record.computing - record.waiting, 0.0) * step_time
+    rows = worker_messages(scheme.transfers(paces), plan.world_size, step_time, exposed)
     speed = step.step_time_s / step_time
     work = setting.steps_per_batch / setting.workers.count * setting.keys.support
     interval = step_interval(plan, step.job, lambda: step.breakdown)
@@ -176,7 +179,7 @@ def _result(
         interval_kind=interval.kind,
         is_interval_measured=interval.is_measured,
         provenance={**step.provenance, "plan_sha256": plan.content_hash},
-        run=record,
+        run=replace(record, messages=rows),
     )
 
 

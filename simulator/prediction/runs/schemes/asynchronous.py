@@ -17,15 +17,18 @@ from functools import partial
 from math import lcm
 from typing import ClassVar
 
+from typing_extensions import override
+
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes
 
 
-class Asynchronous:
-    """Workers that pull, compute and push, each in its own time; see `Scheme`."""
+class Asynchronous(Served):
+    """Workers that pull, compute and push, each in its own time."""
 
     has_optimizer: ClassVar[bool] = False
     device_bytes: Bytes = 0.0
@@ -33,12 +36,13 @@ class Asynchronous:
     def __init__(self, setting: Setting) -> None:
         """Read periods, and how many gradients make an update."""
         keys = setting.keys
-        self._setting = setting
+        super().__init__(setting)
         self._n_push, self._n_fetch = keys.n_push, keys.n_fetch
         updates = keys.softsync or setting.workers.count
         self._per_update = max(setting.workers.count // updates, 1)
         self.steps_per_update = float(self._n_push * self._per_update)
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, lcm(self._n_push, self._n_fetch))

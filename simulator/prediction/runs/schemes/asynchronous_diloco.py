@@ -22,27 +22,31 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class AsynchronousDiloco:
-    """Workers that go on once enough of them have pushed; see `Scheme`."""
+class AsynchronousDiloco(Served):
+    """Workers that go on once enough of them have pushed."""
 
     has_optimizer: ClassVar[bool] = True
+    pushed: ClassVar[str] = "update"
 
     def __init__(self, setting: Setting) -> None:
         """Read how many steps each worker does alone."""
         keys = setting.keys
-        self._setting = setting
+        super().__init__(setting)
         self._periods = own_periods(setting)
         self.steps_per_update = float(keys.period)
         self.device_bytes: Bytes = setting.parameter_bytes * setting.share
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         keys, count = self._setting.keys, self._setting.workers.count

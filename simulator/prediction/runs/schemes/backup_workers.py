@@ -18,26 +18,29 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes
 
 
-class BackupWorkers:
-    """Workers of which an update needs only some; see `Scheme`."""
+class BackupWorkers(Served):
+    """Workers of which an update needs only some."""
 
     has_optimizer: ClassVar[bool] = False
     device_bytes: Bytes = 0.0
 
     def __init__(self, setting: Setting) -> None:
         """Read how many gradients an update needs."""
-        self._setting = setting
+        super().__init__(setting)
         self._needed = setting.workers.count - setting.keys.backups
         self.steps_per_update = float(self._needed)
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, 1)

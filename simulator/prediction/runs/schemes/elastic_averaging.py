@@ -13,22 +13,26 @@ Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, and the authors' code.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from functools import partial
 from typing import Any, ClassVar, Protocol
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.neighbors import linked
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
     gossip_graph,
+    neighbor_transfers,
     port_rate,
     transfer,
 )
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.transfers import Transfer
+from rehearsal.simulator.prediction.runs.worker import Pace, Worker
 from rehearsal.simulator.pricing.link_fits import connection_rate
 from rehearsal.topologies.units import Seconds
 
@@ -36,20 +40,22 @@ _MOVE = 5  # reads of x, c and x again, writes of d and x
 _ADD = 3  # reads of two models, a write: of a sum, and at last of x
 
 
-class ElasticAveraging:
-    """Workers around a centre, or among neighbours; see `Scheme`."""
+class ElasticAveraging(Served):
+    """Workers around a centre, or among neighbours."""
 
     has_optimizer: ClassVar[bool] = True
+    pushed: ClassVar[str] = "update"
 
     def __init__(self, setting: Setting) -> None:
         """Read the period, and when the centre is asked for."""
         keys = setting.keys
-        self._setting = setting
+        super().__init__(setting)
         self._period, self._prefetch = keys.period, keys.prefetch
         self.steps_per_update = float(self._period)
         # The centre and d, or the sum of neighbours' parameters and the next of them.
         self.device_bytes = 2 * setting.parameter_bytes * setting.share
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, self._period)
@@ -57,6 +63,13 @@ class ElasticAveraging:
         centre = OnServers(run) if is_central else AmongNeighbors(run)
         run.go(partial(self._work, run, centre), is_spread=True)
         return run
+
+    @override
+    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
+        """Pushes and pulls of the centre, or pulls of neighbours' parameters."""
+        if self._setting.keys.centre == "servers":
+            return super().transfers(paces)
+        return neighbor_transfers(self._setting, "pull", paces)
 
     def _work(self, run: Run, centre: Centre, worker: Worker) -> Process:
         start, pushed = run.clock.process, run.clock.event()

@@ -23,6 +23,7 @@ from random import Random
 from typing import TYPE_CHECKING, ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.neighbors import (
     Graph,
@@ -30,14 +31,21 @@ from rehearsal.simulator.prediction.runs.neighbors import (
     neighbors_of,
 )
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.servers import node_rate
 from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.worker import Worker
+from rehearsal.simulator.prediction.runs.transfers import (
+    Transfer,
+    received_rate,
+    time_alone,
+)
+from rehearsal.simulator.prediction.runs.worker import Pace, Worker
 from rehearsal.simulator.pricing.link_fits import (
     adapter_rate,
     connection_rate,
     link_fit,
 )
+from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
@@ -51,20 +59,22 @@ def gossip_graph(setting: Setting) -> Graph:
     return neighbors_of(setting.keys.neighbors, setting.workers.count, setting.seed)
 
 
-class Gossip:
-    """Workers that exchange parameters with neighbours; see `Scheme`."""
+class Gossip(Scheme):
+    """Workers that exchange parameters with neighbours."""
 
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, setting: Setting) -> None:
         """Read who exchanges with whom."""
-        self._setting, self._kind = setting, setting.keys.exchange
+        super().__init__(setting)
+        self._kind = setting.keys.exchange
         self._is_early = setting.keys.prefetch > 0
         self._graph = gossip_graph(setting)
         self.steps_per_update = 1.0
         copies = 2 if self._kind == "ad-psgd" else 1  # received, and the one being sent
         self.device_bytes: Bytes = copies * setting.parameter_bytes * setting.share
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, 1)
@@ -77,6 +87,11 @@ class Gossip:
         exchanges = Exchanges(run.clock, self._setting, rounds)
         run.go(partial(self._work, run, done, exchanges), is_spread=False)
         return run
+
+    @override
+    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
+        """Parameters that a worker sends to its neighbours."""
+        return neighbor_transfers(self._setting, "send", paces)
 
     def _work(
         self, run: Run, done: Steps, exchanges: Exchanges, worker: Worker
@@ -144,6 +159,22 @@ class Exchanges:
         size = len(self.rounds[turn][number]) * setting.parameter_bytes
         yield self._links.start(group, size)
         yield self._clock.timeout(self._links.latencies[group] + transfer(setting))
+
+
+def neighbor_transfers(
+    setting: Setting, op: Pattern, paces: Sequence[Pace]
+) -> Sequence[Transfer]:
+    """Parameters that go from one worker to a neighbour."""
+    if len(paces) == 1:
+        return ()
+    size, time = setting.parameter_bytes, message_time(setting)
+    if setting.links is not None:
+        rounds = [[others[:1] for others in gossip_graph(setting)]]
+        time = time_alone(
+            setting,
+            lambda run, to: Exchanges(run.clock, setting, rounds).receive(0, to.number),
+        )
+    return (Transfer("parameter", op, 2, size, received_rate(paces, size), time),)
 
 
 def _exchange_times(setting: Setting, senders: Graph) -> list[Seconds]:

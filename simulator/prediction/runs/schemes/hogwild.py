@@ -24,9 +24,11 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes, Count, Seconds, parse_quantity
@@ -36,14 +38,14 @@ _INSIDE: Seconds = parse_quantity("28 ns", "s")  # written by a core of one proc
 _ACROSS: Seconds = parse_quantity("105 ns", "s")  # written by one of another
 
 
-class Hogwild:
-    """Threads that share their weights; see `Scheme`."""
+class Hogwild(Scheme):
+    """Threads that share their weights."""
 
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, setting: Setting) -> None:
         """Count the lines of a step, and price them."""
-        self._setting = setting
+        super().__init__(setting)
         threads, memory = setting.workers.count, setting.step.memory
         line = setting.keys.latency
         if line is None:
@@ -55,6 +57,7 @@ class Hogwild:
         own = memory.total - memory.weights - memory.optimizer - memory.overhead
         self.device_bytes: Bytes = (setting.cluster.device.num_units - 1) * own
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, 1)

@@ -19,11 +19,14 @@ arXiv:2311.08105 and arXiv:2501.18512, algorithm 2.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import reduce
 from math import ceil, floor
+from operator import add
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.all_reduce import Sums
 from rehearsal.simulator.prediction.runs.means import Exchange, Mean, Means
@@ -33,9 +36,11 @@ from rehearsal.simulator.prediction.runs.pieces import (
     whole_fragments,
 )
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.transfers import Transfer
 from rehearsal.simulator.prediction.runs.worker import Pace, Worker
-from rehearsal.topologies.units import Bytes, Count
+from rehearsal.topologies.units import Bytes, Count, PerSecond
 
 if TYPE_CHECKING:
     from rehearsal.topologies.graphs.arrays import Floats
@@ -55,15 +60,16 @@ class Stop(NamedTuple):
     piece: int
 
 
-class PeriodicMeans:
-    """Workers that take the mean of their parameters; see `Scheme`."""
+class PeriodicMeans(Scheme):
+    """Workers that take the mean of their parameters."""
 
     has_optimizer: ClassVar[bool] = True
 
     def __init__(self, setting: Setting) -> None:
         """Price the mean of each piece."""
         keys, parts, pieces = setting.keys, setting.keys.fragments, pieces_of(setting)
-        self._setting, self._pieces = setting, pieces
+        super().__init__(setting)
+        self._pieces = pieces
         self._of_all = Means(setting, Sums(setting), pieces)
         self._of_groups = self._of_all
         if keys.global_period > 1:
@@ -76,6 +82,7 @@ class PeriodicMeans:
             copies * setting.parameter_bytes * setting.share / parts
         )
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         keys = self._setting.keys
@@ -86,15 +93,24 @@ class PeriodicMeans:
             run.follow(self._run(1, 1), keys.synchronous_share)
         return run
 
+    @override
+    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
+        """All-reduces of every piece, among all workers and within groups."""
+        rates = self._rates(paces)
+        return [each for means, rate in rates for each in means.transfers(rate)]
+
     def on_links(self, paces: Sequence[Pace]) -> Floats:
         """Bytes a second on every link between the plan's nodes."""
+        rates = self._rates(paces)
+        return reduce(add, (rate * means.on_links() for means, rate in rates))
+
+    def _rates(self, paces: Sequence[Pace]) -> Iterator[tuple[Means, PerSecond]]:
+        """How often a worker takes the mean of all, and that of its group."""
         keys, steps = self._setting.keys, sum(pace.steps for pace in paces)
-        rates = steps / self.steps_per_update * self._of_all.on_links()
+        yield self._of_all, steps / self.steps_per_update
         if keys.global_period > 1:
             local = (1 - keys.synchronous_share) * steps / len(paces)
-            means = local / keys.period * (1 - 1 / keys.global_period)
-            rates = rates + means * self._of_groups.on_links()
-        return rates
+            yield self._of_groups, local / keys.period * (1 - 1 / keys.global_period)
 
     def _run(self, period: int, rounds: int) -> Run:
         """A run whose periods are alike.

@@ -21,11 +21,13 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.models.operators import Linear
 from rehearsal.models.work import Share
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import (
     Push,
     Servers,
@@ -43,15 +45,15 @@ from rehearsal.topologies.units import Bytes, Count, Seconds
 _WORD = 4  # bytes of a number on a server
 
 
-class ProjectAdam:
-    """Machines whose servers form gradients; see `Scheme`."""
+class ProjectAdam(Served):
+    """Machines whose servers form gradients."""
 
     has_optimizer: ClassVar[bool] = False
 
     def __init__(self, setting: Setting) -> None:
         """Read k, and price what it decides."""
         keys, workers = setting.keys, setting.workers.count
-        self._setting = setting
+        super().__init__(setting)
         self._every = keys.n_push
         images = keys.n_push * setting.plan.batch.global_ / workers
         self._push = Push(pushed_bytes(setting, images), product_time(setting, images))
@@ -59,6 +61,13 @@ class ProjectAdam:
         kept = self._push.size + setting.parameter_bytes
         self.device_bytes: Bytes = kept * setting.share
 
+    @property
+    @override
+    def push_bytes(self) -> Bytes:
+        """Gradients of convolutions, and vectors of fully connected layers [B]."""
+        return self._push.size
+
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, self._every)

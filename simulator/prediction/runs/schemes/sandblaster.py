@@ -19,10 +19,12 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.cost_models.formulas.servers import summing_time
 from rehearsal.simulator.lowering.formats import optimizer_traffic
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import (
     Servers,
     busy,
@@ -35,19 +37,20 @@ from rehearsal.simulator.pricing.link_fits import link_fit
 from rehearsal.topologies.units import Bytes, Seconds
 
 
-class Sandblaster:
-    """Replicas that a coordinator gives portions of a batch; see `Scheme`."""
+class Sandblaster(Served):
+    """Replicas that a coordinator gives portions of a batch."""
 
     has_optimizer: ClassVar[bool] = False
     device_bytes: Bytes = 0.0
 
     def __init__(self, setting: Setting) -> None:
         """Read how the batch is cut, and price a step of the shards."""
-        self._setting = setting
+        super().__init__(setting)
         self._portions = setting.steps_per_batch
         self._step = shards_time(setting)
         self.steps_per_update = float(self._portions)
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         period = self._portions // self._setting.workers.count

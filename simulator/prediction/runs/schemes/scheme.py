@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import ClassVar
 
 from rehearsal.simulator.prediction.runs.run import Run
 from rehearsal.simulator.prediction.runs.setting import Setting
+from rehearsal.simulator.prediction.runs.transfers import Transfer
+from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.topologies.units import Bytes, Count
 
 
-class Scheme(Protocol):
+class Scheme(ABC):
     """How workers exchange what they learn.
 
     Fields:
@@ -25,7 +29,14 @@ class Scheme(Protocol):
     device_bytes: Bytes
 
     def __init__(self, setting: Setting) -> None:
-        """Read the scheme's keys."""
+        """Keep what the run is of."""
+        self._setting = setting
 
+    @abstractmethod
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
+
+    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
+        """Messages outside the workers' own steps, at the paces of a run."""
+        del paces
+        return ()

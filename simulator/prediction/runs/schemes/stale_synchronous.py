@@ -16,26 +16,29 @@ from functools import partial
 from typing import ClassVar
 
 import simpy
+from typing_extensions import override
 
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.served import Served
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes
 
 
-class StaleSynchronous:
-    """Workers with a bound on their lead; see `Scheme`."""
+class StaleSynchronous(Served):
+    """Workers with a bound on their lead."""
 
     has_optimizer: ClassVar[bool] = False
     device_bytes: Bytes = 0.0
 
     def __init__(self, setting: Setting) -> None:
         """Read the bound."""
-        self._setting = setting
+        super().__init__(setting)
         self._bound = setting.keys.bound
         self.steps_per_update = float(setting.workers.count)
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, self._bound + 1)

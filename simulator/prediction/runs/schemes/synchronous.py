@@ -11,24 +11,28 @@ from __future__ import annotations
 from functools import partial
 from typing import ClassVar
 
+from typing_extensions import override
+
 from rehearsal.simulator.prediction.runs.barrier import Barrier
 from rehearsal.simulator.prediction.runs.run import Process, Run
+from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.topologies.units import Bytes
 
 
-class Synchronous:
-    """Workers that wait for all others in every step; see `Scheme`."""
+class Synchronous(Scheme):
+    """Workers that wait for all others in every step."""
 
     has_optimizer: ClassVar[bool] = True
     device_bytes: Bytes = 0.0
 
     def __init__(self, setting: Setting) -> None:
         """Count the workers of an update."""
-        self._setting = setting
+        super().__init__(setting)
         self.steps_per_update = float(setting.workers.count)
 
+    @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, 1)

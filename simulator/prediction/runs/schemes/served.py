@@ -1,0 +1,53 @@
+"""What schemes have in common whose workers push to servers and pull from them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from typing_extensions import override
+
+from rehearsal.simulator.prediction.runs.run import Run
+from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
+from rehearsal.simulator.prediction.runs.servers import Push, Servers
+from rehearsal.simulator.prediction.runs.transfers import (
+    Transfer,
+    received_rate,
+    sent_rate,
+    time_alone,
+)
+from rehearsal.simulator.prediction.runs.worker import Pace
+from rehearsal.topologies.units import Bytes
+
+
+class Served(Scheme):
+    """A scheme with parameter servers.
+
+    Fields:
+        pushed: what a push carries.
+    """
+
+    pushed: ClassVar[str] = "gradient"
+
+    @property
+    def push_bytes(self) -> Bytes:
+        """Size of a worker's push [B]."""
+        return self._setting.gradient_bytes
+
+    @override
+    def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
+        """Pushes and pulls."""
+        setting, count = self._setting, len(paces)
+        up, down = self.push_bytes, setting.parameter_bytes
+
+        def servers(run: Run) -> Servers:
+            return Servers(run.clock, setting, push=Push(up))
+
+        push = time_alone(setting, lambda run, worker: servers(run).send(worker))
+        pull = time_alone(setting, lambda run, worker: servers(run).pull(worker))
+        return (
+            Transfer(self.pushed, "push", count, up, sent_rate(paces, up), push),
+            Transfer(
+                "parameter", "pull", count, down, received_rate(paces, down), pull
+            ),
+        )
