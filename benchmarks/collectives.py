@@ -34,6 +34,7 @@ from simgrid_ring import MODEL, referee_run, written
 from typing_extensions import override
 
 from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
 from rehearsal.topologies.graphs import Routes, build
 from rehearsal.topologies.graphs.arrays import Floats
@@ -78,7 +79,7 @@ class Given:
         return self.router.describe()
 
 
-class Counting(simpy.Environment):
+class Counting(Clock):
     """A clock that counts what happens."""
 
     def __init__(self) -> None:
@@ -231,7 +232,7 @@ def run(
 
 def bare_loop(count: int) -> float:
     """Let a process wait for one timeout after the other."""
-    clock = simpy.Environment()
+    clock = Clock()
 
     def loop() -> simpy.events.ProcessGenerator:
         for _ in range(count):

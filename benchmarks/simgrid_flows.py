@@ -29,6 +29,7 @@ import simpy
 from measuring import compiled
 from simgrid_cases import MOST_FLOWS, SETS, Case, Flow, cases
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
 MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
@@ -78,7 +79,7 @@ def main() -> None:
 
 def fluid_ends(case: Case) -> list[float]:
     """End of each flow in our network [s]."""
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, case.bandwidth)
     ends = [0.0] * len(case.flows)
 

@@ -1,89 +1,45 @@
-"""A clock with SimPy's order of events and little else.
-
-Runs of workers that wait less for each other are on SimPy's own clock, for whose
-processes loading it is worth a tenth of a whole command.
-"""
+"""SimPy's environment, with callbacks that need no process."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from heapq import heappop, heappush
+from heapq import heappush
 from typing import Any
+
+import simpy
+from simpy.events import NORMAL
 
 from rehearsal.topologies.units import Seconds
 
 
-class Timeout:
-    """Something that happens at a time, or when somebody says so.
+class Clock(simpy.Environment):
+    """The clock of every simulation.
 
-    Fields:
-        env: the clock.
-        value: what it is about.
-        callbacks: what is called then, with it.
-        processed: whether it has happened.
+    `call(delay, then, value)` does what
+    `timeout(delay).callbacks.append(lambda _: then(value))` does, in half the time.
     """
-
-    __slots__ = ("callbacks", "env", "processed", "value")
-
-    def __init__(self, env: Clock, value: Any) -> None:
-        self.env = env
-        self.value = value
-        self.callbacks: list[Callable[[Timeout], None]] = []
-        self.processed = False
-
-    def succeed(self, value: Any = None) -> None:
-        """Happen now, after what is already due."""
-        self.value = value
-        self.env.call(0.0, _happen, self)
-
-
-class Clock:
-    """Time, and what is still to happen.
-
-    Fields:
-        now: time [s].
-    """
-
-    __slots__ = ("_due", "_made", "now")
-
-    def __init__(self) -> None:
-        self.now: Seconds = 0.0
-        self._due: list[tuple[Seconds, int, Callable[[Any], None], Any]] = []
-        self._made = 0
 
     def call(self, delay: Seconds, then: Callable[[Any], None], value: Any) -> None:
-        """Call something after a delay, and after all that is due by then."""
-        self._made += 1
-        heappush(self._due, (self.now + delay, self._made, then, value))
-
-    def event(self) -> Timeout:
-        """Something that happens when somebody says so."""
-        return Timeout(self, None)
+        """Call a function after a delay, behind the events already due by then."""
+        self.call_at(self._now + delay, then, value)
 
     def call_at(self, time: Seconds, then: Callable[[Any], None], value: Any) -> None:
-        """Call something at a time, and after all that is due by then."""
-        self._made += 1
-        heappush(self._due, (time, self._made, then, value))
-
-    def timeout(self, delay: Seconds, value: Any = None) -> Timeout:
-        """Something that happens after a delay, and that others can look at."""
-        timeout = Timeout(self, value)
-        self.call(delay, _happen, timeout)
-        return timeout
-
-    def stop(self) -> None:
-        """Let nothing more happen."""
-        self._due.clear()
-
-    def run(self) -> None:
-        """Let everything happen."""
-        due = self._due
-        while due:
-            self.now, _, then, value = heappop(due)
-            then(value)
+        """Call a function at a time, behind the events already due by then."""
+        event = _new(_Call)
+        event.callbacks, event.then, event.argument = _CALLBACKS, then, value
+        # `schedule` takes a delay, and now + (time - now) can differ from time in the
+        # last bit. The engines compare the clock with the times that they asked for.
+        heappush(self._queue, (time, NORMAL, next(self._eid), event))
 
 
-def _happen(timeout: Timeout) -> None:
-    timeout.processed = True
-    for callback in timeout.callbacks:
-        callback(timeout)
+class _Call(simpy.Event):
+    """An event that calls one function. No process waits for it."""
+
+    __slots__ = ("argument", "callbacks", "then")
+    _ok = True
+    then: Callable[[Any], None]
+    argument: Any
+
+
+_new = object.__new__  # `Event.__init__` would make a list of callbacks for each call
+_CALLBACKS: Any = (lambda event: event.then(event.argument),)

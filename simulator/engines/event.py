@@ -50,8 +50,7 @@ def _run(graph: Graph) -> Run:
 class Run:
     """The mutable state of one step, on a clock that others may share.
 
-    The graph's lists are named here again, and the clock is read without its property:
-    one look-up less per event each, together a fifth of the time.
+    The graph's lists are named here again, which saves a look-up per event.
     """
 
     __slots__ = (

@@ -92,7 +92,7 @@ def simulate_shared(
     if isinstance(run.pacing, Crowding):
         network.on_demand = run.pacing.demand
     run.begin()
-    clock.run()
+    clock.run(until=scene.over)
     return run.times()
 
 
@@ -120,16 +120,15 @@ class _Scene:
     def __init__(self, clock: Clock, network: FluidNetwork) -> None:
         self.clock = clock
         self.network = network
-        self.is_over = False
+        self.over = clock.event()
 
     def goes_on(self) -> bool:
         """Whether the step that counts is still running."""
-        return not self.is_over
+        return not self.over.triggered
 
     def stop(self) -> None:
-        """Note that the step that counts is over, and with it what happens now."""
-        self.is_over = True
-        self.clock.call(0.0, lambda _: self.clock.stop(), None)
+        """End the simulation, after the events that are due now."""
+        self.over.succeed()
 
     def run(self, tenant: Tenant, complete: Callable[[], None]) -> Run:
         """A step that is to begin now."""

@@ -9,8 +9,8 @@ from random import Random
 from statistics import fmean, stdev
 
 import pytest
-import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.servers import Servers
 from rehearsal.simulator.prediction.runs.simulate import setting_of
 from rehearsal.simulator.prediction.runs.worker import Worker
@@ -34,7 +34,7 @@ def sojourns(setting, pushes, load):
     Each pushes one of these numbers of gradients at once, which is a service of as many
     updates.
     """
-    rng, clock = Random(1), simpy.Environment()
+    rng, clock = Random(1), Clock()
     servers, worker = Servers(clock, setting), Worker(clock, 0, iter(()), 0)
     times = []
 

@@ -1,14 +1,10 @@
 """Hand-sized runs of both engines, and how many events one of them makes."""
 
-from dataclasses import asdict
-from heapq import heappush
-
 import pytest
 import simpy
-from simpy.events import NORMAL
 
-from rehearsal.simulator.engines import clock
-from rehearsal.simulator.engines.event import Run, simulate_events
+from rehearsal.simulator.engines.clock import Clock
+from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.prediction.step.job import prepare
@@ -90,42 +86,34 @@ def test_joint_ops_start_with_the_last_rank(engine):
 
 
 @pytest.mark.parametrize("is_folded", [True, False])
-def test_the_event_engine_makes_one_event_per_op(monkeypatch, is_folded):
+def test_the_event_engine_makes_one_simpy_event_per_op(monkeypatch, is_folded):
     job = prepare(plan(tensor=2, pipeline=2, data=2, overlap=True), is_folded=is_folded)
-    made = []
+    steps = []
+    step = simpy.Environment.step
 
-    def push(due, entry):
-        made.append(entry)
-        heappush(due, entry)
+    def counted(environment):
+        step(environment)
+        steps.append(environment.now)
 
-    monkeypatch.setattr(clock, "heappush", push)
-    simulate_events(build_graph(job.workload, job.prices))
-    assert len(made) == len(job.workload.ops)
-
-
-class SimpysClock(simpy.Environment):
-    """SimPy's clock, with what an engine asks of its own."""
-
-    def call(self, delay, then, value):
-        """Call something after a delay."""
-        self.call_at(self.now + delay, then, value)
-
-    def call_at(self, time, then, value):
-        """Call something at a time, which a delay would round."""
-        event = self.event()
-        event._ok, event._value = True, value
-        event.callbacks.append(lambda event: then(event.value))
-        heappush(self._queue, (time, NORMAL, next(self._eid), event))
+    monkeypatch.setattr(simpy.Environment, "step", counted)
+    times = simulate_events(build_graph(job.workload, job.prices))
+    assert steps == sorted(times.end)
 
 
-@pytest.mark.parametrize("is_folded", [True, False])
-def test_simpys_clock_shows_the_same_times_to_the_last_bit(is_folded):
-    job = prepare(plan(tensor=2, pipeline=2, data=2, overlap=True), is_folded=is_folded)
-    graph = build_graph(
-        job.workload, job.prices, 0.5, 0.5
-    )  # slowed, sharing half a core
-    run = Run(SimpysClock(), graph, {})
-    run.begin()
-    run.clock.run()
-    assert asdict(run.times()) == asdict(simulate_events(graph))
-    assert run.times().crowded
+def test_calls_and_simpy_events_run_in_the_order_in_which_they_were_scheduled():
+    clock, order = Clock(), []
+    clock.call(1.0, order.append, "call")
+    clock.timeout(1.0).callbacks.append(lambda _: order.append("timeout"))
+    clock.call_at(1.0, order.append, "call_at")
+    clock.call(0.5, order.append, "earlier")
+    clock.run()
+    assert order == ["earlier", "call", "timeout", "call_at"]
+
+
+def test_a_call_at_a_time_is_not_rounded():
+    now, time = 0.2, 0.9
+    assert now + (time - now) != time
+    clock, seen = Clock(now), []
+    clock.call_at(time, lambda _: seen.append(clock.now), None)
+    clock.run()
+    assert seen == [time]

@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from itertools import count
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.engines.network.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Ratio, Seconds
 
 _REMEMBERED = 100_000  # numbers of flows for which rates are known

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.clock import Clock, caller
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.local_rates import KnownRates
 from rehearsal.topologies.graphs.arrays import Floats, Integers
@@ -173,7 +173,7 @@ class FewFlows:
             start_later: calls for the start of a flow, with the time it takes alone,
                 after a delay.
         """
-        self.clock, self._call = clock, caller(clock)
+        self.clock, self._call = clock, clock.call
         self.solved = 0
         self._bandwidth: Sequence[BytesPerSecond] = bandwidth.data
         self._on_link: dict[int, dict[Flow, Ratio]] = {}  # with its share there

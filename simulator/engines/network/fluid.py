@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import ArrayLike
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
-from rehearsal.simulator.engines.network.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.few_flows import (
     FewFlows,
@@ -70,7 +70,7 @@ class FluidNetwork:
         """Begin with idle links.
 
         Args:
-            clock: a SimPy environment.
+            clock: of the simulation.
             bandwidth: of every link, above 0 [B/s].
             binding: which links can hold flows back, if that is known; others are left
                 out of all flows, and carry nothing.

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.few_flows import (
     SAME_TIME,

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.clock import caller
 from rehearsal.simulator.engines.network.few_flows import Flow, routes_of
 from rehearsal.topologies.units import Seconds
 
@@ -26,7 +25,7 @@ class OneByOne:
     def __init__(self, run: Expanded) -> None:
         """Copy what never changes, and look at the same memory for the rest."""
         self.run = run
-        self.call = caller(run.network.clock)
+        self.call = run.network.clock.call
         self.start = run.network.start_one
         ends = zip(run.sender.tolist(), run.receiver.tolist(), strict=True)
         self.ends = [(a, b) if a != b else (a,) for a, b in ends]

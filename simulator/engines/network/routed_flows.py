@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from rehearsal.simulator.engines.network.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, sums
 from rehearsal.topologies.units import Bytes, Seconds
@@ -29,7 +29,7 @@ class RoutedFlows:
     """Messages under way, each on one of some known routes.
 
     Args:
-        clock: a SimPy environment, or what looks like one.
+        clock: of the simulation.
         routes: links of each, and the share of a message on them.
         bandwidth: of every link, above 0 [B/s].
     """

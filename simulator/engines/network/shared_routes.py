@@ -9,7 +9,7 @@ from typing import Protocol
 
 import simpy
 
-from rehearsal.simulator.engines.network.clock import Clock
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from rehearsal.simulator.engines.network.routed_flows import RoutedFlows

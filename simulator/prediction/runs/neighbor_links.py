@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.shared_routes import shared_routes
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
 from rehearsal.simulator.prediction.runs.node_messages import Messages
@@ -22,7 +23,7 @@ class NeighborLinks:
 
     def __init__(
         self,
-        clock: simpy.Environment,
+        clock: Clock,
         links: NodeLinks | NodePorts,
         messages: Messages,
         groups: int,

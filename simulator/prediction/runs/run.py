@@ -8,6 +8,7 @@ from typing import Any
 
 import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Pace, Worker, after
@@ -39,7 +40,7 @@ class Run:
                 all periods are alike if steps are.
         """
         self.setting = setting
-        self.clock = simpy.Environment()
+        self.clock = Clock()
         self.workers = [
             Worker(self.clock, number, setting.times(number), _WARM_UP * period)
             for number in range(setting.workers.count)
@@ -120,7 +121,7 @@ class Run:
             self._over.succeed()
 
 
-def _later(clock: simpy.Environment, delay: Seconds, work: Process) -> Process:
+def _later(clock: Clock, delay: Seconds, work: Process) -> Process:
     """Some work that begins after a delay."""
     yield clock.timeout(delay)
     yield from work

@@ -24,6 +24,7 @@ from rehearsal.simulator.cost_models.formulas.servers import (
     host_copy_time,
     summing_time,
 )
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port
 from rehearsal.simulator.lowering.formats import optimizer_bytes
 from rehearsal.simulator.prediction.runs.setting import Setting
@@ -63,7 +64,7 @@ class Servers:
 
     def __init__(
         self,
-        clock: simpy.Environment,
+        clock: Clock,
         setting: Setting,
         *,
         per_update: int = 1,
@@ -156,9 +157,7 @@ class _Carrier(Protocol):
         """An event that triggers when a message of some bytes has arrived."""
 
 
-def _flows(
-    clock: simpy.Environment, setting: Setting
-) -> tuple[_Carrier, Sequence[_Way]]:
+def _flows(clock: Clock, setting: Setting) -> tuple[_Carrier, Sequence[_Way]]:
     """What carries messages to and from servers, and each worker's ways in it."""
     links, count = setting.links, setting.workers.count
     are_alike = not is_beside_few(setting)

@@ -4,8 +4,8 @@ import random
 
 import numpy as np
 import pytest
-import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port, fair_rates
 
@@ -33,7 +33,7 @@ def test_flows_end_as_on_the_fluid_network(seed):
         (draw.uniform(0, 3), draw.randrange(2), draw.uniform(1, 9)) for _ in range(40)
     ]
     port, limits = 10.0, (1.0, 4.0)
-    clock = simpy.Environment()
+    clock = Clock()
     ports = [
         Port(port, (1.0, 1.0), (0.0, 0.0)),
         Port(limits[0], (0.0, 0.0), (1.0, 0.0)),
@@ -41,7 +41,7 @@ def test_flows_end_as_on_the_fluid_network(seed):
     ]
     ends = ends_of(EqualFlows(clock, ports).start, clock, sends)
 
-    clock = simpy.Environment()
+    clock = Clock()
     own = [limits[kind] for _, kind, _ in sends]
     network = FluidNetwork(clock, [port, *own])
     free = iter(range(1, len(sends) + 1))
@@ -63,12 +63,12 @@ def test_a_kind_that_is_stopped_early_leaves_the_rest_to_others():
 def test_kinds_that_share_no_port_do_not_notice_each_other():
     ports = [Port(10.0, (1.0, 0.0), (0.0, 0.0)), Port(4.0, (0.0, 0.0), (0.0, 1.0))]
     sends = [(0.0, 0, 10.0), (0.0, 0, 10.0), (0.5, 1, 4.0), (0.5, 1, 4.0)]
-    clock = simpy.Environment()
+    clock = Clock()
     ends = ends_of(EqualFlows(clock, ports).start, clock, sends)
     assert ends == pytest.approx([2.0, 2.0, 1.5, 1.5])
 
 
 def test_a_port_without_a_limit_carries_anything_at_once():
-    clock = simpy.Environment()
+    clock = Clock()
     flows = EqualFlows(clock, [Port(float("inf"), (1.0,), (0.0,))])
     assert ends_of(flows.start, clock, [(0.0, 0, 9.0), (2.0, 0, 9.0)]) == [0.0, 2.0]

@@ -5,7 +5,6 @@ from collections import defaultdict
 
 import numpy as np
 import pytest
-import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -113,7 +112,7 @@ def test_messages_end_when_the_slow_loop_says(scenario, limit):
         flow_limit=limit,
         delays=late,
     )
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, router.bandwidth)
     done = job.run(network, expanded=True)
     clock.run(done)
@@ -123,20 +122,6 @@ def test_messages_end_when_the_slow_loop_says(scenario, limit):
     assert job.isolated_time() == pytest.approx(clock.now, rel=1e-9)
     on_links = [carried[link] for link in range(len(router.bandwidth))]
     assert network.carried() == pytest.approx(on_links, rel=1e-9)
-
-
-@given(scenarios())
-@laws
-def test_the_same_messages_end_at_the_same_time_to_the_bit_on_any_clock(scenario):
-    router, rounds, latency, late = scenario
-    group = range(router.num_endpoints)
-    job = Traffic.place(router, [group], rounds, latency=latency, delays=late)
-    times = []
-    for clock in (simpy.Environment(), Clock()):
-        job.run(FluidNetwork(clock, router.bandwidth), expanded=True)
-        clock.run()
-        times.append(clock.now)
-    assert times[0] == times[1]
 
 
 def test_thousands_of_empty_rounds_do_not_nest():

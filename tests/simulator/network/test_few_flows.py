@@ -2,11 +2,11 @@
 
 import numpy as np
 import pytest
-import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.cost_models.collectives.table import TABLE
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import (
     FluidNetwork,
     Traffic,
@@ -40,7 +40,7 @@ def starts(draw):
 @laws
 def test_a_change_gives_the_rates_of_a_whole_solution(scenario):
     bandwidth, flows, begins, sizes = scenario
-    clock = simpy.Environment()
+    clock = Clock()
 
     def later(flow, alone, latency):
         clock.timeout(latency).callbacks.append(lambda _: few.start(flow, alone))
@@ -85,7 +85,7 @@ def test_messages_end_alike_one_by_one_and_in_arrays(monkeypatch, collective, sp
         times = []
         for few in (expanded.FEW, 0):
             monkeypatch.setattr(expanded, "FEW", few)
-            clock = simpy.Environment()
+            clock = Clock()
             done = job.run(FluidNetwork(clock, router.bandwidth), expanded=True)
             times.append(clock.run(done))
         monkeypatch.undo()

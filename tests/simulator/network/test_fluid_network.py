@@ -6,10 +6,10 @@ from itertools import pairwise
 
 import numpy as np
 import pytest
-import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.background import Stream
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
 from tests.simulator.network.test_fair_rates import flows_of, slow_rates
@@ -19,7 +19,7 @@ laws = settings(derandomize=True, deadline=None, max_examples=150, database=None
 
 def simulated(jobs, bandwidth, *, says_alone=False):
     """End of each job `(start, {link: bytes}, weight, latency)`, and the network."""
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, bandwidth)
     ends = [None] * len(jobs)
 
@@ -137,7 +137,7 @@ def test_a_job_without_links_takes_its_latency():
 
 
 def test_bytes_under_way_are_counted():
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, [2.0, 2.0])
     network.start([0, 1], [8.0, 4.0])
     clock.run(until=3.0)
@@ -166,7 +166,7 @@ def stream(network, shares, rate):
 
 
 def test_background_takes_its_rate():
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, [10.0, 10.0])
     stream(network, [1.0, 0.5], 4.0)
     clock.run(network.start([0], [12.0]))
@@ -175,7 +175,7 @@ def test_background_takes_its_rate():
 
 
 def test_background_of_a_high_rate_gets_no_more_than_its_fair_share():
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, [10.0])
     stream(network, [1.0], 100.0)
     clock.run(network.start([0], [10.0]))
@@ -183,7 +183,7 @@ def test_background_of_a_high_rate_gets_no_more_than_its_fair_share():
 
 
 def test_a_limit_leaves_the_rest_to_others():
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, [10.0])
     slow = network.start([0], [4.0], limit=2.0)
     fast = network.start([0], [16.0])
@@ -196,7 +196,7 @@ def test_a_limit_leaves_the_rest_to_others():
 def test_cores_work_as_long_as_all_bytes_need(scenario, says_alone):
     """Summed over time, what jobs keep busy is their bytes on links by so much each."""
     jobs, bandwidth = scenario
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, bandwidth)
     heard = [(0.0, 0.0)]
     network.on_demand = lambda cores: heard.append((clock.now, cores))
@@ -227,7 +227,7 @@ def test_flows_started_together_end_as_jobs_started_one_by_one(scenario):
     jobs, bandwidth = scenario
     jobs = [(0.0, sizes, weight, 0.0) for _, sizes, weight, _ in jobs if sizes]
     expected, _ = simulated(jobs, bandwidth)
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, bandwidth)
     most = np.array([max(sizes.values()) for _, sizes, _, _ in jobs])
     shares = [{k: v / max(s.values()) for k, v in s.items()} for _, s, _, _ in jobs]
@@ -248,7 +248,7 @@ def step_time(upgraded):
 
     x goes over links 0 and 1, y over 1, z over 2. Link 0 is the one to upgrade.
     """
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, [10.0 if upgraded else 1.0, 10.0, 1.0])
 
     def chain():
@@ -278,14 +278,14 @@ def test_a_faster_link_can_lengthen_a_step():
     ],
 )
 def test_jobs_that_make_no_sense_are_refused(links, sizes, options):
-    network = FluidNetwork(simpy.Environment(), [1.0])
+    network = FluidNetwork(Clock(), [1.0])
     with pytest.raises(ValueError, match=r"weight|twice"):
         network.start(links, sizes, **options)
 
 
 def test_links_without_bandwidth_are_refused():
     with pytest.raises(ValueError, match="bandwidth"):
-        FluidNetwork(simpy.Environment(), [1.0, 0.0])
+        FluidNetwork(Clock(), [1.0, 0.0])
 
 
 def test_contention_loads_neither_matplotlib_nor_networkx_nor_scipy():

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
-import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import shared_routes
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.routed_flows import RoutedFlows
@@ -26,7 +26,7 @@ def wiring(family):
 
 def ends(network, events):
     """Return when each of some messages arrives, given times, routes and sizes."""
-    clock, found = simpy.Environment(), {}
+    clock, found = Clock(), {}
     start = network(clock)
 
     def send(number, time, route, size):

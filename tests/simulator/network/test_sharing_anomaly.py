@@ -7,8 +7,8 @@ two flows on three links.
 """
 
 import pytest
-import simpy
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
 EXACT = 1e-12
@@ -16,7 +16,7 @@ EXACT = 1e-12
 
 def last_end(flows, bandwidth):
     """When the last of some flows `(start, size, links)` ends."""
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, bandwidth)
 
     def run(start, size, links):

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-import simpy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,6 +9,7 @@ from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.cost_models.formulas.all_reduces import two_tree_pieces
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic, traffic
 from rehearsal.topologies.graphs import GraphError, build
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
@@ -40,7 +40,7 @@ def wired(family, hosts, latency=0.0, spread="split"):
 
 def simulated(jobs, bandwidth, **options):
     """Time and network after some traffic that begins together."""
-    clock = simpy.Environment()
+    clock = Clock()
     network = FluidNetwork(clock, bandwidth)
     events = [each.run(network, **options) for each in jobs]
     clock.run(clock.all_of(events))

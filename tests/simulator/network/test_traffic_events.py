@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
-import simpy
 
 from rehearsal.simulator.cost_models.collectives.rounds import Round
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
@@ -16,7 +16,7 @@ MACRO = 4  # latency, and the end of transfer, of the job, of the traffic
 FEW_LINKS = 3  # the same without the latency, where the end is known at once
 
 
-class Counting(simpy.Environment):
+class Counting(Clock):
     """A clock that counts what happens."""
 
     def __init__(self):
