@@ -1,9 +1,9 @@
 """How fast is the event engine, measured against SimPy itself?
 
-The engine makes one event per op; more, where messages slow kernels, do not count. The
-yardstick is a bare loop of SimPy: one process that yields as many timeouts and does
-nothing else, and 64 of them, whose heap is as deep as that of 64 ranks. The goal is
-half of the bare loop.
+The engine runs on SimPy and makes one event per op; extra events for kernels that
+messages slow are not counted. The reference is a bare SimPy loop that only yields as
+many timeouts: in one process, and in 64, whose heap is as deep as that of 64 ranks.
+All take turns in one run. The goal is at most twice the CPU time of the bare loop.
 
     python benchmarks/events.py [--repeats 9]
 """
@@ -25,7 +25,7 @@ from rehearsal.simulator.prediction.step.job import job_graph, prepare
 from rehearsal.simulator.process.collector import collector_paused
 
 PLANS = Path(__file__).parent.parent / "plans"
-GOAL = 1 / 2
+GOAL = 2
 NUM_RANKS = 64
 
 
@@ -105,16 +105,20 @@ def _compare(name: str, graph: Graph, repeats: int) -> None:
         repeats,
     )
     speed = {run: rates(each) for run, each in samples.items()}
-    ratio = ratios(speed["event"], speed["bare"])
-    deep = ratios(speed["event"], speed["bare 64"])
+    ratio = ratios(speed["bare"], speed["event"])
+    deep = ratios(speed["bare 64"], speed["event"])
     path = ratios(speed["longest path"], speed["event"])
     print(f"{name}: {count:,} events, {repeats} repeats, median (min … max)")
-    print(f"  bare loop, one process    {spread(speed['bare'], ',.0f')} /s of CPU")
-    print(f"  bare loop, 64 processes   {spread(speed['bare 64'], ',.0f')} /s of CPU")
-    print(f"  event engine              {spread(speed['event'], ',.0f')} /s of CPU")
-    print(f"  event / bare, one process {spread(ratio, '.2f')}   goal {GOAL:.2f}")
-    print(f"  event / bare, 64          {spread(deep, '.2f')}")
-    print(f"  longest path / event      {spread(path, '.2f')}\n")
+    for label, run in (
+        ("bare SimPy, one process", "bare"),
+        ("bare SimPy, 64 processes", "bare 64"),
+        ("event engine", "event"),
+    ):
+        print(f"  {label:26}{spread(speed[run], ',.0f')} events per CPU second")
+    print("  CPU time of the event engine over that of")
+    print(f"    bare SimPy, one process   {spread(ratio, '.2f')}   goal {GOAL}")
+    print(f"    bare SimPy, 64 processes  {spread(deep, '.2f')}")
+    print(f"    the longest path          {spread(path, '.2f')}\n")
 
 
 if __name__ == "__main__":
