@@ -23,7 +23,7 @@ HEAVY = {
     "pandas": "",
     "joblib": "simulator/prediction/sweeping",
     "click": "simulator/cli calibration",
-    "pydantic": "simulator/planning simulator/cli/schema.py"
+    "pydantic": "topologies simulator/planning simulator/cli/schema.py"
     " simulator/prediction/collective_benchmark/plan.py"
     " simulator/prediction/similarity_search/plan.py",
 }

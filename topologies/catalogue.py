@@ -21,8 +21,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from rehearsal.topologies.device_file import UnknownName, device_in
-from rehearsal.topologies.device_table import cite, parse_device
+from rehearsal.topologies.device_file import Sheet, UnknownName, device_in
+from rehearsal.topologies.device_table import cite
 from rehearsal.topologies.hardware import Device, Link
 from rehearsal.topologies.names import meant
 from rehearsal.topologies.profile_file import is_file_name
@@ -51,8 +51,8 @@ def device(name: str) -> Device:
 
 @cache
 def _named_device(name: str) -> Device:
-    entry = _load("devices", name)
-    return parse_device(entry, entry["profile"])
+    sheet = Sheet.model_validate(_load("devices", name))
+    return sheet.device(sheet.profile)
 
 
 @cache

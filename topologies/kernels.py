@@ -8,9 +8,8 @@ interpolated is how much longer a kernel took than its roofline.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from rehearsal.topologies.units import (
     Bytes,
@@ -18,7 +17,6 @@ from rehearsal.topologies.units import (
     Flop,
     FlopPerSecond,
     Seconds,
-    parse_quantity,
 )
 
 
@@ -55,26 +53,3 @@ class KernelTable:
     rate: FlopPerSecond
     bandwidth: BytesPerSecond
     points: Mapping[str, tuple[Point, ...]]
-
-
-def parse_kernels(tables: Mapping[str, Any]) -> dict[str, KernelTable]:
-    """Tables `[kernels.FORMAT]` of a profile file, by format."""
-    return {name: _parse_table(table) for name, table in tables.items()}
-
-
-def _parse_table(table: Mapping[str, Any]) -> KernelTable:
-    return KernelTable(
-        parse_quantity(table["start"], "s"),
-        parse_quantity(table["rate"], "FLOP/s"),
-        parse_quantity(table["bandwidth"], "B/s"),
-        {
-            function: tuple(_point(row) for row in rows)
-            for function, rows in table["points"].items()
-        },
-    )
-
-
-def _point(row: Sequence[float]) -> Point:
-    """Point in a row: dimensions, then FLOP, bytes and seconds."""
-    *dims, flop, size, time = map(float, row)
-    return Point(tuple(dims), flop, size, time)

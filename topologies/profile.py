@@ -3,7 +3,7 @@
 A profile is a TOML file in `topologies/profiles`, read by
 `rehearsal.topologies.profile_file`. It holds a handful of physical constants, and says
 what they were fitted on (or that they are assumed). Engines read it; `calibration`
-writes it.
+writes it. A field with a unit is a key of the file, and optional if it has a default.
 """
 
 from __future__ import annotations
@@ -176,19 +176,19 @@ class Profile:
     has_channels_last: bool | None = None
     has_image_kernels: bool = True
     is_blocking: bool = False
-    overlap_slowdown: Ratio = 0.0
     kernels: Mapping[str, KernelTable] = field(default_factory=dict)
+    overlap_slowdown: Ratio = 0.0
     allocator_share: Ratio = 0.0
     sustained_efficiency: Ratio = 1.0
     bf16_efficiency: Ratio = 0.0
     vector_efficiency: Ratio = 1.0
     small_tiles: Ratio = 0.0
     hidden_functions: Ratio = 0.0
-    in_step: Ratio = 1.0
     maps_efficiency: Ratio = 0.0
     convolution_efficiency: Ratio = 0.0
     vector_convolutions: Ratio = 0.0
     convolution_time: Seconds = 0.0
+    in_step: Ratio = 1.0
     pass_spread: Ratio = 0.0
     narrow_efficiency: Ratio = 1.0
     part_copy: Seconds = 0.0

@@ -14,99 +14,35 @@ measured on.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
-from rehearsal.topologies.kernels import parse_kernels
+from rehearsal.topologies.key_faults import (
+    FaultyFile,
+    FaultyKeys,
+    KeyFault,
+    unknown_keys,
+    validated,
+)
 from rehearsal.topologies.profile import HostFit, LinkFit, Profile, StepErrors
-from rehearsal.topologies.profile_keys import FORMAT, unknown_keys
+from rehearsal.topologies.profile_keys import FORMAT, OPTIONAL, UNITS, ProfileKeys
+from rehearsal.topologies.section import Section
 from rehearsal.topologies.text_files import decoded, read_bytes
-from rehearsal.topologies.units import parse_quantity
 
 PROFILES = Path(__file__).parent / "profiles"
 _GENERAL = "generic"  # profile of devices that have no other
 LARGEST = "10 MB"  # of a file; one with 20,000 kernels has 1.5 MB
-_MOST_SAID = 5  # unknown keys
-
-UNITS: dict[str, str] = {
-    "matrix_efficiency": "1",
-    "attention_efficiency": "1",
-    "memory_efficiency": "1",
-    "scores_efficiency": "1",
-    "loss_efficiency": "1",
-    "kernel_time": "s",
-    "host_forward": "s",
-    "host_backward": "s",
-    "host_message": "s",
-    "host_pass": "s",
-    "host_step": "s",
-    "device_overhead": "B",
-    "overlap_slowdown": "1",
-    "allocator_share": "1",
-    "sustained_efficiency": "1",
-    "bf16_efficiency": "1",
-    "vector_efficiency": "1",
-    "small_tiles": "1",
-    "hidden_functions": "1",
-    "maps_efficiency": "1",
-    "convolution_efficiency": "1",
-    "vector_convolutions": "1",
-    "convolution_time": "s",
-    "in_step": "1",
-    "pass_spread": "1",
-    "narrow_efficiency": "1",
-    "part_copy": "s",
-    "maps_host": "1",
-    "host_wait": "s",
-}
-"""Unit of every constant in a profile file."""
-
-OPTIONAL: dict[str, float] = {
-    "overlap_slowdown": 0.0,
-    "allocator_share": 0.0,
-    "sustained_efficiency": 1.0,
-    "bf16_efficiency": 0.0,
-    "vector_efficiency": 1.0,
-    "small_tiles": 0.0,
-    "hidden_functions": 0.0,
-    "maps_efficiency": 0.0,
-    "convolution_efficiency": 0.0,
-    "vector_convolutions": 0.0,
-    "convolution_time": 0.0,
-    "in_step": 1.0,
-    "pass_spread": 0.0,
-    "narrow_efficiency": 1.0,
-    "part_copy": 0.0,
-    "maps_host": 1.0,
-    "host_wait": 0.0,
-}
-"""Constants that a profile may leave out, and what they are then."""
-
-LINK_UNITS: dict[str, str] = {
-    "efficiency": "1",
-    "start": "s",
-    "hop": "s",
-    "transfer": "s",
-}
-"""Unit of every constant of a link in a profile file."""
-
-LINK_OPTIONS: dict[str, str] = {
-    "waits": "1",
-    "window": "B",
-    "reach": "1",
-    "across": "1",
-    "largest": "B",
-    "core_rate": "B/s",
-    "core_message": "s",
-}
-"""Unit of every constant that only some links have."""
 
 
 class UnknownProfileError(ValueError):
     """No profile of that name."""
+
+
+class FaultyProfile(FaultyFile, UnknownProfileError):  # noqa: N818 - as its first base
+    """A profile's file with faults, and all of them."""
 
 
 def load_profile(name: str) -> Profile:
@@ -117,7 +53,7 @@ def load_profile(name: str) -> Profile:
     """
     if not is_file_name(name):
         return named_profile(name)
-    path = Path(name)
+    path, text = Path(name), ""
     try:
         text = decoded(read_bytes(path, LARGEST))
         # A base in a file of its own may have changed although this text has not.
@@ -125,43 +61,31 @@ def load_profile(name: str) -> Profile:
         return (_of_text.__wrapped__ if has_base_file else _of_text)(path.stem, text)
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
-    except KeyError as error:
-        problem = f"is no profile: {error} is missing"
-    except (TypeError, ValueError) as error:
+    except FaultyKeys as error:
+        raise FaultyProfile(path, text, error) from None
+    except ValueError as error:
         problem = f"is no profile: {error}"
     raise UnknownProfileError(f"{path.name} {problem}")
 
 
 @lru_cache(maxsize=8)
 def _of_text(stem: str, text: str) -> Profile:
-    tables = tables_of(text)
-    _check_format(tables)
-    return parse_profile(stem, tables)
+    return _profile(stem, read_keys(text))
 
 
-def _check_format(tables: Mapping[str, Any]) -> None:
-    """Refuse a profile that does not keep to the format that it names.
+@lru_cache(maxsize=8)
+def read_keys(text: str) -> ProfileKeys:
+    """Validated keys of a profile's text.
 
     Raises:
-        ValueError: it has unknown keys, or the format is a later one.
+        FaultyKeys: keys are wrong, or the format is a later one.
     """
-    if "format" not in tables:
-        return
-    if tables["format"] != FORMAT:
-        raise ValueError(
-            f"its format is {tables['format']}; this version reads {FORMAT}"
-        )
-    wrong = [
-        f"unknown key '{key}'" + f", did you mean '{near}'?" * bool(near)
-        for key, near in _unknown_keys(tables)
-    ]
-    if wrong:
-        raise ValueError("; ".join(wrong[:_MOST_SAID]))
-
-
-def _unknown_keys(tables: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    links = {*LINK_UNITS, *LINK_OPTIONS, "algorithms", "protocol"}
-    return unknown_keys(tables, UNITS, links)
+    tables = tables_of(text)
+    version = tables.get("format")
+    if isinstance(version, int) and version != FORMAT:
+        problem = f"its format is {version}; this version reads {FORMAT}"
+        raise FaultyKeys([KeyFault(("format",), problem)])
+    return validated(ProfileKeys, tables, ignore_unknown=version is None)
 
 
 def ignored_keys(name: str) -> list[str]:
@@ -169,7 +93,7 @@ def ignored_keys(name: str) -> list[str]:
     if not is_file_name(name):
         return []
     tables = tables_of(decoded(read_bytes(Path(name), LARGEST)))
-    return [key for key, _ in _unknown_keys(tables)]
+    return list(unknown_keys(ProfileKeys, tables))
 
 
 @lru_cache(maxsize=8)
@@ -200,49 +124,62 @@ def profile_names() -> tuple[str, ...]:
 
 
 def parse_profile(name: str, table: Mapping[str, Any]) -> Profile:
-    """Profile in a TOML table."""
-    if base := table.get("base"):
-        return _added(name, table, load_profile(str(base)))
-    links = dict(_link_fits(table.get("links", {})))
-    constants = OPTIONAL | _constants(table["constants"])
-    return Profile(
-        name=name,
-        host=_host_fit(table["host"]) if "host" in table else general_host(),
-        links=links if name == _GENERAL else {**load_profile(_GENERAL).links, **links},
-        basis=str(table["basis"]),
-        error=_step_errors(table),
-        algorithms=tuple(table.get("algorithms", ())),
-        convolutions=tuple(table.get("convolutions", ())),
-        kernels=parse_kernels(table.get("kernels", {})),
-        is_blocking=table.get("blocking", False),
-        **constants,  # type: ignore[arg-type]
-    )
+    """Profile in a TOML table, whose unknown keys are ignored."""
+    return _profile(name, validated(ProfileKeys, table, ignore_unknown=True))
 
 
-def _step_errors(table: Mapping[str, Any]) -> StepErrors | None:
-    """How far steps were off, if the table of a profile says so."""
-    if "error" not in table:
-        return None
-    low, high, families = (table["error"][key] for key in ("low", "high", "families"))
-    return StepErrors(low=float(low), high=float(high), families=tuple(families))
+def _profile(name: str, keys: ProfileKeys) -> Profile:
+    if keys.base:
+        return _added(name, keys, load_profile(keys.base))
+    values = _stated(keys)
+    remedy = 'add it, or base = "generic"'
+    if missing := [key for key in UNITS if key not in OPTIONAL and key not in values]:
+        paths = (
+            [("constants", key) for key in missing]
+            if keys.constants
+            else [("constants",)]
+        )
+        raise FaultyKeys([KeyFault(path, "is missing", remedy) for path in paths])
+    if name != _GENERAL:
+        general = load_profile(_GENERAL)
+        values = {"host": general.host, **values}
+        values["links"] = {**general.links, **values["links"]}
+    return Profile(name=name, basis=keys.basis, **values)
 
 
-def _added(name: str, table: Mapping[str, Any], parent: Profile) -> Profile:
-    """Profile in a table that only says in what it differs from another."""
+def _added(name: str, keys: ProfileKeys, parent: Profile) -> Profile:
+    """Profile that only says in what it differs from another."""
+    values = _stated(keys)
+    values["links"] = {**parent.links, **values["links"]}
+    values["kernels"] = {**parent.kernels, **values["kernels"]}
     return replace(
         parent,
         name=name,
-        host=_host_fit(table["host"]) if "host" in table else parent.host,
-        links={**parent.links, **dict(_link_fits(table.get("links", {})))},
-        algorithms=tuple(table.get("algorithms", ())) or parent.algorithms,
-        convolutions=tuple(table.get("convolutions", ())) or parent.convolutions,
-        kernels={**parent.kernels, **parse_kernels(table.get("kernels", {}))},
-        is_blocking=table.get("blocking", parent.is_blocking),
-        **_constants(table.get("constants", {})),  # type: ignore[arg-type]
-        basis=f"{parent.basis}; {name}: {table['basis']}",
-        error=_step_errors(table) or parent.error,
+        basis=f"{parent.basis}; {name}: {keys.basis}",
         bases=(*parent.bases, parent.name),
+        **values,
     )
+
+
+def _stated(keys: ProfileKeys) -> dict[str, Any]:
+    """Fields of a `Profile`, as far as its file states them."""
+    values = {
+        **_given(keys.constants),
+        "links": {name: LinkFit(**_given(fit)) for name, fit in keys.links.items()},
+        "kernels": {name: table.kernels() for name, table in keys.kernels.items()},
+        "host": keys.host and HostFit(**_given(keys.host)),
+        "error": keys.error and StepErrors(**_given(keys.error)),
+        "algorithms": keys.algorithms or None,
+        "convolutions": keys.convolutions or None,
+        "is_blocking": keys.blocking,
+    }
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _given(table: Section | None) -> dict[str, Any]:
+    """Values that a table states, without the remark on their source."""
+    names = table.model_fields_set - {"source"} if table else ()
+    return {name: getattr(table, name) for name in names}
 
 
 def rebased(name: str, profile: Profile) -> Profile:
@@ -259,48 +196,12 @@ def rebased(name: str, profile: Profile) -> Profile:
     if name == profile.name:
         return profile
     path = PROFILES / f"{name}.toml"
-    table = tables_of(path.read_text("utf-8")) if path.is_file() else {}
-    if "base" not in table:
+    keys = read_keys(path.read_text("utf-8")) if path.is_file() else None
+    if keys is None or not keys.base:
         raise UnknownProfileError(f"profile '{name}' is not based on '{profile.name}'")
-    return _added(name, table, rebased(str(table["base"]), profile))
-
-
-def _constants(table: Mapping[str, Any]) -> dict[str, float]:
-    """Constants in a table, in base units."""
-    return {
-        key: parse_quantity(str(text), UNITS[key])
-        for key, text in table.items()
-        if key in UNITS
-    }
+    return _added(name, keys, rebased(keys.base, profile))
 
 
 def general_host() -> HostFit:
     """Constants of hosts where no profile says them."""
     return load_profile(_GENERAL).host
-
-
-def _host_fit(values: Mapping[str, Any]) -> HostFit:
-    device, root, summed = (
-        parse_quantity(str(values[key]), "B/s") for key in ("device", "root", "sum")
-    )
-    per_root = float(values["per_root"])
-    return HostFit(device=device, root=root, per_root=per_root, sum=summed)
-
-
-def _link_fits(table: Mapping[str, Any]) -> Iterator[tuple[str, LinkFit]]:
-    """Fits of links and, by `LINK.PROTOCOL`, of their further protocols."""
-    for link, values in table.items():
-        yield link, _link_fit(values, str(values.get("protocol", "simple")))
-        for protocol, fit in values.items():
-            if isinstance(fit, Mapping):
-                yield f"{link}.{protocol}", _link_fit(fit, protocol)
-
-
-def _link_fit(values: Mapping[str, Any], protocol: str) -> LinkFit:
-    options = {key: unit for key, unit in LINK_OPTIONS.items() if key in values}
-    constants = {
-        key: parse_quantity(str(values[key]), unit)
-        for key, unit in {**LINK_UNITS, **options}.items()
-    }
-    algorithms = tuple(values.get("algorithms", ()))
-    return LinkFit(protocol=protocol, algorithms=algorithms, **constants)

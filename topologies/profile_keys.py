@@ -1,75 +1,140 @@
-"""Which keys a profile file has, and what a file says that no profile does.
+"""The keys of a profile file; `profile` declares its constants, with their units.
 
-A file that says `format = 1` is held to them. Older ones name no format; whatever else
-they say is ignored, and reports note it.
+A file that says `format = 1` may have no other keys. Older ones name no format; their
+unknown keys are ignored, and reports note them.
 """
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import MISSING, fields
+from typing import Annotated, Any, get_type_hints
+
+from pydantic import Field, create_model, field_validator
+
+from rehearsal.topologies.device_table import DeviceTable
+from rehearsal.topologies.kernels import KernelTable, Point
+from rehearsal.topologies.profile import HostFit, LinkFit, Profile
+from rehearsal.topologies.section import Quantity, Section, Texts
 
 FORMAT = 1
 """Format of the profiles that are written, and the latest that is read."""
 
-_RECORDS = frozenset(
-    {"reasons", "fit", "standard_errors_of_logs", "covariance_of_logs"}
-    | {"conditions", "exchanges"}
+
+def _units(record: type, *, required: bool) -> dict[str, str]:
+    """Units of a dataclass's quantities: of those without a default, or with one."""
+    hints = get_type_hints(record, include_extras=True)
+    return {
+        field.name: hints[field.name].__metadata__[0]
+        for field in fields(record)
+        if hasattr(hints[field.name], "__metadata__")
+        and (field.default is MISSING) == required
+    }
+
+
+OPTIONAL = _units(Profile, required=False)
+"""Unit of every constant that a profile may leave out."""
+
+UNITS = _units(Profile, required=True) | OPTIONAL
+"""Unit of every constant in a profile file."""
+
+LINK_UNITS = _units(LinkFit, required=True)
+"""Unit of every constant that all links have."""
+
+LINK_OPTIONS = _units(LinkFit, required=False)
+"""Unit of every constant that only some links have."""
+
+
+def _constant(unit: str) -> Quantity:
+    return Quantity(unit, is_positive=False, takes_numbers=True)
+
+
+def _keys(units: Mapping[str, str], default: Any = ...) -> dict[str, Any]:
+    """Constants as `create_model` takes fields; required unless given a default."""
+    return {
+        name: (Annotated[float, _constant(unit)], default)
+        for name, unit in units.items()
+    }
+
+
+# None is required here: a profile with a base has the others from that.
+_Constants: Any = create_model("Constants", __base__=Section, **_keys(UNITS, None))
+_Host: Any = create_model(
+    "Host", __base__=Section, **_keys(_units(HostFit, required=True)), source=(Any, "")
 )
-"""Tables that say how a profile came about, with any keys."""
-
-_TOP = frozenset(
-    {"format", "title", "basis", "base", "blocking", "is_complete"}
-    | {"algorithms", "convolutions", "constants", "host", "error", "device"}
-    | {"links", "kernels"}
-    | _RECORDS
+_Link: Any = create_model(
+    "Link",
+    __base__=Section,
+    **_keys(LINK_UNITS),
+    **_keys(LINK_OPTIONS, None),
+    algorithms=(Texts, ()),
+    protocol=(str, ""),
 )
-_TABLES: Mapping[str, Collection[str]] = {
-    "error": ("families", "low", "high", "source"),
-    "host": ("device", "root", "per_root", "sum", "source"),
-    "device": (
-        *("name", "title", "aliases", "memory", "memory_bandwidth", "num_units"),
-        *("architecture", "fabric", "host", "network", "adapters_per_device"),
-        *("peak", "source", "source_of"),
-    ),
-}
-_KERNELS = ("start", "rate", "bandwidth", "spread", "columns", "points")
+_Number = Annotated[float, Field(strict=False)]  # in quotes or not, as constants are
 
 
-def unknown_keys(
-    tables: Mapping[str, Any], constants: Collection[str], links: Collection[str]
-) -> Iterator[tuple[str, str]]:
-    """Keys of a profile that mean nothing, each with the nearest that does.
+class ErrorTable(Section):
+    """`[error]`: see `StepErrors`."""
 
-    Args:
-        tables: of the file.
-        constants: keys of its table `[constants]`.
-        links: keys of each link, and of its further protocols.
-    """
-    yield from _unknown("", tables, _TOP)
-    for name, known in {**_TABLES, "constants": constants}.items():
-        yield from _unknown(name, tables.get(name), known)
-    for name, link in _inner(tables.get("links")):
-        own = {k: v for k, v in link.items() if not isinstance(v, Mapping)}
-        yield from _unknown(f"links.{name}", own, links)
-        for protocol, fit in _inner(link):
-            yield from _unknown(f"links.{name}.{protocol}", fit, links)
-    for name, kernels in _inner(tables.get("kernels")):
-        yield from _unknown(f"kernels.{name}", kernels, _KERNELS)
+    families: Texts
+    low: _Number
+    high: _Number
+    source: Any = ""
 
 
-def _inner(table: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Tables within a table."""
-    for name, value in table.items() if isinstance(table, Mapping) else ():
-        if isinstance(value, Mapping):
-            yield name, value
+class KernelsTable(Section):
+    """`[kernels.FORMAT]`: a point is its dimensions, then FLOP, bytes and seconds."""
+
+    start: Annotated[float, _constant("s")]
+    rate: Annotated[float, _constant("FLOP/s")]
+    bandwidth: Annotated[float, _constant("B/s")]
+    spread: Any = None
+    columns: Any = None
+    points: dict[str, list[Annotated[list[_Number], Field(min_length=3)]]]
+
+    def kernels(self) -> KernelTable:
+        """The measured kernels."""
+        points = {
+            function: tuple(Point(tuple(row[:-3]), *row[-3:]) for row in rows)
+            for function, rows in self.points.items()
+        }
+        return KernelTable(self.start, self.rate, self.bandwidth, points)
 
 
-def _unknown(
-    name: str, table: object, known: Collection[str]
-) -> Iterator[tuple[str, str]]:
-    for key in table if isinstance(table, Mapping) else ():
-        if key not in known:
-            near = difflib.get_close_matches(key, known, n=1)
-            yield f"{name}.{key}".lstrip("."), near[0] if near else ""
+class ProfileKeys(Section):
+    """A whole profile file; keys of type `Any` only record how it came about."""
+
+    format: int = FORMAT
+    title: Any = ""
+    basis: str = Field(examples=['"what the constants rest on"'])
+    base: str = ""
+    blocking: bool | None = None
+    is_complete: Any = True
+    algorithms: Texts = ()
+    convolutions: Texts = ()
+    constants: _Constants | None = None
+    host: _Host | None = None
+    error: ErrorTable | None = None
+    device: DeviceTable | None = None
+    links: dict[str, _Link] = Field(default_factory=dict)
+    kernels: dict[str, KernelsTable] = Field(default_factory=dict)
+    reasons: Any = None
+    fit: Any = None
+    standard_errors_of_logs: Any = None
+    covariance_of_logs: Any = None
+    conditions: Any = None
+    exchanges: Any = None
+
+    @field_validator("links", mode="before")
+    @classmethod
+    def _flattened(cls, links: Any) -> Any:
+        """Make each `[links.LINK.PROTOCOL]` a link called `LINK.PROTOCOL`."""
+        if not isinstance(links, dict):
+            return links
+        flat = {}
+        for link, table in links.items():
+            flat[link] = dict(table) if isinstance(table, dict) else table
+            for key, inner in table.items() if isinstance(table, dict) else ():
+                if isinstance(inner, dict):
+                    flat[f"{link}.{key}"] = {**flat[link].pop(key), "protocol": key}
+        return flat

@@ -17,12 +17,8 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.text.hints import choices
 from rehearsal.simulator.planning.text.reading import read_mapping
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import (
-    LINK_UNITS,
-    OPTIONAL,
-    UNITS,
-    parse_profile,
-)
+from rehearsal.topologies.profile_file import parse_profile
+from rehearsal.topologies.profile_keys import LINK_UNITS, OPTIONAL, UNITS
 from rehearsal.topologies.units import Ratio, UnitError, parse_quantity
 
 FITS = Path(__file__).parents[1] / "fits"

@@ -32,13 +32,8 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
 )
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import (
-    LINK_OPTIONS,
-    LINK_UNITS,
-    PROFILES,
-    named_profile,
-    parse_profile,
-)
+from rehearsal.topologies.profile_file import PROFILES, named_profile, parse_profile
+from rehearsal.topologies.profile_keys import LINK_OPTIONS, LINK_UNITS
 from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
 
 FOLDER = Path(__file__).parents[1] / "fits" / "links"

@@ -33,7 +33,7 @@ from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.pricing.pricer import Pricer
 from rehearsal.simulator.primitives.workload import Body
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.profile_file import LINK_UNITS, UNITS
+from rehearsal.topologies.profile_keys import LINK_UNITS, UNITS
 from rehearsal.topologies.units import FlopPerSecond, Ratio, Seconds
 
 Numbers = NDArray[np.float64]

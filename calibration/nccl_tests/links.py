@@ -30,12 +30,8 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.pricing.link_fits import link_fit
 from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.profile import LinkFit, Profile
-from rehearsal.topologies.profile_file import (
-    LINK_OPTIONS,
-    LINK_UNITS,
-    load_profile,
-)
-from rehearsal.topologies.profile_keys import FORMAT
+from rehearsal.topologies.profile_file import load_profile
+from rehearsal.topologies.profile_keys import FORMAT, LINK_OPTIONS, LINK_UNITS
 from rehearsal.topologies.units import Ratio, format_quantity
 
 Say = Callable[[str], None]

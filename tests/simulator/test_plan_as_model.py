@@ -7,6 +7,7 @@ import pytest
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from rehearsal import Plan
+from rehearsal.simulator.errors import PlanError
 
 TABLES = {
     "model": {"name": "resnet50"},
@@ -81,3 +82,16 @@ def test_a_subclass_adds_fields():
 
     owned = Owned.model_validate({**TABLES, "owner": "them"})
     assert (owned.owner, owned.parallelism.data) == ("them", 4)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "message"),
+    [
+        ("cluster.stragglers", [{"nodes": 1}], "nodes: takes an array, got 1; such as"),
+        ("parallelism.layers", [{"blocks": "1" * 300}], "at most 200 characters"),
+        ("parallelism.layers", [{"match": "fc*", "tensor": 10**30}], "is too large"),
+    ],
+)
+def test_rare_validation_errors_are_faults_too(plan, key, value, message):
+    with pytest.raises(PlanError, match=message):
+        plan.replace({key: value})

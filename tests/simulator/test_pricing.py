@@ -9,7 +9,7 @@ from rehearsal.models.work import Share, matrix_work, memory_work
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.primitives.workload import Body, HostTask, Message, Repeat
-from rehearsal.topologies.profile_file import UNITS
+from rehearsal.topologies.profile_keys import UNITS
 from tests.laws.small_plans import plan
 
 

@@ -294,7 +294,7 @@ def test_one_device_parses_one_file_and_imports_nothing_heavy():
         "from rehearsal.topologies.catalogue import device\n"
         "device('a100-sxm4-80gb')\n"
         "assert len(parsed) == 1, len(parsed)\n"
-        "heavy = {'numpy', 'pydantic', 'networkx', 'simpy'} & set(sys.modules)\n"
+        "heavy = {'numpy', 'networkx', 'simpy'} & set(sys.modules)\n"
         "assert not heavy, heavy\n"
     )
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT.parent.parent)

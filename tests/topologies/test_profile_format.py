@@ -44,7 +44,7 @@ def test_unknown_keys(tmp_path, text, key):
     old.write_text(text.replace(*WRONG[key]))
     later.write_text(f"format = 1\n{old.read_text()}")
     assert profile_notes(plan_on(old)) == [f"old.toml has unknown keys, ignored: {key}"]
-    with pytest.raises(PlanError, match=f"later.toml is no profile: .*'{key}'"):
+    with pytest.raises(PlanError, match=rf"later.toml:\d+:1: {key}: unknown key"):
         plan_on(later)
 
 
@@ -61,3 +61,47 @@ def test_profiles_have_known_keys_only():
     for path in (*paths, MEASURED):
         assert ignored_keys(str(path)) == [], path
         assert tomllib.loads(path.read_text()).get("format", 1) == 1
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "message"),
+    [
+        (
+            "is_complete = true",
+            'format = "1"',
+            "format: takes a whole .* without quotes",
+        ),
+        ("num_units = 1", 'num_units = "1"', "device.num_units: .* 1 without quotes"),
+        ("is_complete = true", 'blocking = "false"', "blocking: takes true or false"),
+        ("is_complete = true", 'algorithms = "ring"', "algorithms: takes an array"),
+        ('host_step = "0 s"', 'host_step = "5"', "constants.host_step: .*'5 us'"),
+        ('host_step = "0 s"', "host_step = 5", "constants.host_step: .*'5 us'"),
+    ],
+)
+def test_a_wrong_value_is_reported_with_key_and_line(
+    tmp_path, text, right, wrong, message
+):
+    line = text.splitlines().index(right) + 1
+    path = tmp_path / "machine.toml"
+    path.write_text(text.replace(right, wrong))
+    for key in ("device", "profile"):
+        with pytest.raises(PlanError, match=f"machine.toml:{line}:1: {message}"):
+            Plan.load(ROOT / "plans/gpt-175b-512gpu.toml", [f"cluster.{key}={path}"])
+
+
+def test_a_missing_constant_is_named(tmp_path, text):
+    path = tmp_path / "machine.toml"
+    path.write_text(text.replace('host_step = "0 s"', ""))
+    with pytest.raises(PlanError, match=r"constants\.host_step: is missing; add it"):
+        plan_on(path)
+
+
+def test_plain_numbers_may_be_quoted_or_not(tmp_path):
+    for number in ("0.5", '"0.5"'):
+        path = tmp_path / "mine.toml"
+        error = f"[error]\nfamilies = []\nlow = 0\nhigh = {number}"
+        path.write_text(
+            f'base = "h100"\nbasis = ""\nconstants.in_step = {number}\n{error}'
+        )
+        profile = load_profile(str(path))
+        assert (profile.in_step, profile.error.high) == (0.5, 0.5)

@@ -16,10 +16,11 @@ from rehearsal.simulator.planning.text.hints import (
     nearest,
     nearest_product,
 )
-from rehearsal.simulator.planning.text.positions import finder
+from rehearsal.simulator.planning.text.positions import finder, key_path
 from rehearsal.simulator.planning.text.syntax import syntax_fault
 from rehearsal.topologies import catalogue
-from rehearsal.topologies.device_file import FaultySheet, NotToml, UnknownName
+from rehearsal.topologies.device_file import NotToml, UnknownName
+from rehearsal.topologies.key_faults import FaultyFile
 from rehearsal.topologies.profile_file import (
     UnknownProfileError,
     is_file_name,
@@ -109,6 +110,8 @@ def _profile_fault(name: str | None) -> Iterator[Fault]:
     if name is not None and is_file_name(name):
         try:
             load_profile(name)
+        except FaultyFile as error:
+            yield from _file_faults("cluster.profile", error)
         except UnknownProfileError as error:
             yield Fault("cluster.profile", str(error), _CALIBRATE)
     elif name is not None and name not in profile_names():
@@ -120,26 +123,24 @@ def _device_file_fault(key: str, name: str) -> Iterator[Fault]:
     """Faults of a file that holds no device, or no profile of it."""
     try:
         load_profile(catalogue.device(name).profile)
-    except (NotToml, FaultySheet) as error:
-        for fault in _sheet_faults(error):
-            yield Fault(key, fault.text(error.file.name))
+    except (NotToml, FaultyFile) as error:
+        yield from _file_faults(key, error)
     except (UnknownProfileError, UnknownName) as error:
         yield Fault(key, str(error), _CALIBRATE)
 
 
-def _sheet_faults(error: NotToml | FaultySheet) -> list[Fault]:
-    """Faults in a device's file, in the order in which they stand there."""
-    text = error.file.read_text("utf-8")
+def _file_faults(key: str, error: NotToml | FaultyFile) -> list[Fault]:
+    """Faults in the file that `key` names, in the order in which they stand there."""
     if isinstance(error, NotToml):
-        return [syntax_fault(text, error.reason)]
-    find = finder(text)
-    places = [find(fault.path)[0] for fault in error.faults]
-    return [
-        Fault(".".join(path), problem, remedy, *place)
-        for place, (path, problem, remedy) in sorted(
-            zip(places, error.faults, strict=True)
-        )
-    ]
+        faults = [syntax_fault(error.text, error.reason)]
+    else:
+        find = finder(error.text)
+        faults = [
+            Fault(fault.key, fault.problem, fault.remedy, *find(key_path(fault.key))[0])
+            for fault in error.faults
+        ]
+    faults.sort(key=lambda fault: (fault.line, fault.column))
+    return [Fault(key, fault.text(error.file.name)) for fault in faults]
 
 
 def _usual_fabric(cluster: ClusterSection) -> str:

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.value_types import Parsed, Refusal, shown
+from rehearsal.topologies.section import Parsed, Refusal, shown
 
 # Written out, so that a plan on a switch loads no graphs; a test compares.
 Topology = Literal[

@@ -9,33 +9,20 @@ from __future__ import annotations
 from typing import Annotated, Any, Self
 
 from pydantic import (
-    BaseModel,
-    ConfigDict,
     Field,
     ModelWrapValidatorHandler,
     model_validator,
 )
 
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
+from rehearsal.topologies.section import Section
+
+__all__ = ["Section"]  # declared below `simulator`, for profiles too
 
 Degree = Annotated[int, Field(ge=1, le=MAX_DEVICES)]
 Dimension = Annotated[int, Field(ge=1, le=MAX_DIMENSION)]
 DERIVED = 0  # stands for a count until the plan has worked it out
 DimensionOrNone = Annotated[int, Field(ge=0, le=MAX_DIMENSION)]
-
-
-class Section(BaseModel):
-    """A table of the file: frozen, strict about types, closed to unknown keys."""
-
-    model_config = ConfigDict(
-        extra="forbid", frozen=True, strict=True, defer_build=True, allow_inf_nan=False
-    )
-
-    def with_derived(self, **values: Any) -> Self:
-        """A copy with other values, unvalidated; omitted keys still count as such."""
-        copy = self.model_copy()
-        vars(copy).update(values)
-        return copy
 
 
 class SettledSection(Section):

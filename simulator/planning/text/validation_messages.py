@@ -1,12 +1,11 @@
 """What the validator found, in our words: problem and remedy.
 
-The validator's own sentences and class names never reach the reader: each kind of
-error has a template here, and a kind without one is a mistake of ours.
+Pydantic's own sentences and class names never reach the reader. Messages that need to
+know a plan's keys are here, the others in `topologies.key_faults`.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -26,6 +25,7 @@ from rehearsal.simulator.planning.text.hints import (
     unknown_key,
 )
 from rehearsal.simulator.planning.text.synonyms import value_of
+from rehearsal.topologies.key_faults import explained
 
 if TYPE_CHECKING:
     from pydantic import ValidationError
@@ -66,6 +66,7 @@ _EXAMPLES = {
 _ARRAYS = {
     "parallelism.stages": "[2, 3, 3, 2]",
     "model.widths": "[784, 512, 10]",
+    "cluster.stragglers.nodes": "[0, 3]",
     "cluster.network.shape": "[4, 4]",
     "cluster.network.failed": '[["host 3", "host 4"]]',
 }
@@ -111,21 +112,9 @@ def _fault(table: str, key: str, detail: ErrorDetails) -> Fault:
     if kind in {"extra_forbidden", "invalid_key"}:
         owner = joined(*table.split("."), *detail["loc"][:-1])
         return unknown_key(owner, str(detail["loc"][-1]))
+    if kind not in _MESSAGES:
+        return Fault(key, *explained(detail))
     return _MESSAGES[kind](key, value, detail.get("ctx", {}))
-
-
-def _wrong_kind(wanted: str, remedy: str = "") -> _Message:
-    """Message for a value of another type than `wanted`."""
-    return lambda key, value, _: Fault(
-        key, f"takes {wanted}, got {shown(value)}", remedy
-    )
-
-
-def _out_of_range(bound: str, name: str) -> _Message:
-    """Message for a number beyond the limit called `name`."""
-    return lambda key, value, context: Fault(
-        key, f"must be {bound} {context[name]:.12g}, got {shown(value)}"
-    )
 
 
 def _wrong_length(bound: str, name: str) -> _Message:
@@ -168,22 +157,6 @@ def allowed_at(key: str) -> list[str]:
     return texts
 
 
-def _whole_number(key: str, value: object, _: _Context) -> Fault:
-    problem = f"takes a whole number, got {shown(value)}"
-    if isinstance(value, str) and value.strip().isdecimal():
-        return Fault(key, problem, f"write {value.strip()} without quotes")
-    if isinstance(value, float) and value.is_integer() and abs(value) < 1e15:
-        return Fault(key, problem, f"write {int(value)}")
-    return Fault(key, problem, "write one such as 8")
-
-
-def _number(key: str, value: object, _: _Context) -> Fault:
-    problem = f"takes a number, got {shown(value)}"
-    if isinstance(value, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})?", value):
-        return Fault(key, problem, f"write {value} without quotes")
-    return Fault(key, problem, "write one such as 0.5")
-
-
 def _array(key: str, value: object, _: _Context) -> Fault:
     name = table_of(key)
     if name in ARRAYS:
@@ -199,21 +172,10 @@ def _too_long(key: str, value: Any, context: _Context) -> Fault:
 
 
 _MESSAGES: dict[str, _Message] = {
-    "value_error": lambda key, _, context: Fault(
-        key, context["error"].problem, context["error"].remedy
-    ),
     "missing": lambda key, _, __: missing(key),
     "model_type": lambda key, value, _: not_a_table(key, value),
     "literal_error": lambda key, value, _: _literal(key, value),
-    "int_type": _whole_number,
-    "bool_type": _wrong_kind("true or false"),
-    "string_type": _wrong_kind("text", "write it in quotes"),
     "tuple_type": _array,
-    "float_type": _number,
-    "finite_number": _wrong_kind("a finite number"),
     "too_short": _wrong_length("at least", "min_length"),
     "too_long": _too_long,
-    "greater_than": _out_of_range("above", "gt"),
-    "greater_than_equal": _out_of_range("at least", "ge"),
-    "less_than_equal": _out_of_range("at most", "le"),
 }
