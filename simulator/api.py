@@ -8,7 +8,9 @@ from html import escape
 from os import PathLike
 from typing import TYPE_CHECKING, Any
 
+from rehearsal.simulator.output.reporting.doubts import doubts
 from rehearsal.simulator.output.reporting.frames import data_frame
+from rehearsal.simulator.output.reporting.notes import plan_notes
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import builtin
@@ -28,6 +30,12 @@ class Result(Unread, Prediction):
     """A `Prediction` that can also be plotted, tabulated and written as HTML."""
 
     __slots__ = ("_unread",)
+
+    @property
+    def notes(self) -> list[str]:
+        """What the command prints as notes, such as written keys without effect."""
+        seed = int(self.provenance["seed"])
+        return [*plan_notes(self.plan, self.engine, seed), *doubts(self)]
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
         """Where the step goes as a matplotlib figure, written to `path` if given.

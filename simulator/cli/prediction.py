@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rehearsal.simulator.cli.plans_and_results import (
     check_picture,
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
         SimilaritySearchPlan,
     )
     from rehearsal.topologies.graphs.arrays import Floats
+
+_Other = TypeVar("_Other", "CollectivePlan", "SimilaritySearchPlan")
 
 
 def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predict`
@@ -62,7 +64,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
     from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 
     loaded = with_micro_batches(loaded)
-    notes = plan_notes(loaded, engine)
+    notes = plan_notes(loaded, engine, seed)
     for note in notes:
         say(f"note: {note}")
     from rehearsal.simulator.api import simulate
@@ -182,10 +184,15 @@ def _print_collective(
 
     with Heartbeat("predicting"):
         result = predict_collective(plan, seed=seed)
+        notes = _unused(
+            plan, lambda each: predict_collective(each, seed=seed).to_json()
+        )
+    for note in notes:
+        say(f"note: {note}")
     if as_json:
         from rehearsal.simulator.output.reporting.doubts import collective_doubts
 
-        print_json({**result.to_json(), "notes": collective_doubts(result)})
+        print_json({**result.to_json(), "notes": [*notes, *collective_doubts(result)]})
     else:
         print_result(collective_report(result))
     if plot_network:
@@ -201,12 +208,23 @@ def _print_search(plan: SimilaritySearchPlan, *, as_json: bool) -> None:
     from rehearsal.simulator.prediction.similarity_search.result import predict_search
 
     result = predict_search(plan)
+    notes = _unused(plan, lambda each: predict_search(each).to_json())
+    for note in notes:
+        say(f"note: {note}")
     if as_json:
-        print_json(result.to_json())
+        print_json({**result.to_json(), "notes": notes})
     else:
         print_result(search_report(result))
     if not result.fits:
         raise Infeasible("the plan is valid, but infeasible: out of memory")
+
+
+def _unused(plan: _Other, to_json: Callable[[_Other], dict[str, Any]]) -> list[str]:
+    """Notes on the keys without effect in a plan that trains nothing."""
+    from rehearsal.simulator.output.reporting.notes import unused_notes
+    from rehearsal.simulator.prediction.unused_keys import unused_keys_of
+
+    return unused_notes(unused_keys_of(plan, to_json))
 
 
 def _check_pictures(

@@ -28,9 +28,10 @@ def test_a_topology_that_cannot_matter_is_said_on_stderr_and_in_json(simulate):
     change = ("--set", f"{TOPOLOGY}=ring", "--set", "cluster.nodes=1")
     code, out, err = simulate(RESNET, "--json", *change)
     assert code == 0
-    (note,) = json.loads(out)["notes"]
+    note, of_link = json.loads(out)["notes"]
     assert "the plan has one node" in note
-    assert err == f"note: {note}\n"
+    assert of_link == "cluster.network.link changes nothing: there is one node"
+    assert err == f"note: {note}\nnote: {of_link}\n"
 
 
 def test_on_a_switch_there_is_nothing_to_say(simulate):

@@ -199,7 +199,7 @@ def basis(result: Prediction) -> str:
         ("made with", versions, f"engine {result.engine}, seed {made['seed']}"),
         ("plan", str(made["plan_sha256"])[:12]),
     ]
-    assumed = plan_notes(result.plan, result.engine)
+    assumed = plan_notes(result.plan, result.engine, int(result.provenance["seed"]))
     notes = "".join(paragraph(f"{note[0].upper()}{note[1:]}.") for note in assumed)
     return section(
         "What this rests on",

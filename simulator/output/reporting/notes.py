@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from rehearsal.simulator.lowering.replicas.scheme import scheme_of
@@ -18,6 +18,7 @@ from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkS
 from rehearsal.simulator.planning.tables.value_types import RELAXED, SERVED
 from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.simulator.planning.workers import workers_on
+from rehearsal.simulator.prediction.unused_keys import unused_keys
 from rehearsal.simulator.pricing.textbook import AUTO, usual_algorithm
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import ignored_keys, load_profile
@@ -29,9 +30,9 @@ _MOST_KEYS = 8
 _IDLE_ON_A_SWITCH = ("hop_latency", "routing", "multipath")
 
 
-def plan_notes(plan: Plan, engine: str) -> list[str]:
+def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
     """All notes to read before a plan's prediction."""
-    return [
+    notes = [
         *left_out_notes(plan),
         *model_notes(plan),
         *node_file_notes(plan.cluster),
@@ -45,6 +46,18 @@ def plan_notes(plan: Plan, engine: str) -> list[str]:
         *state_notes(plan),
         *engine_notes(plan, engine),
     ]
+    explained = {note.partition(" ")[0] for note in notes}
+    if any(note.startswith("the topology") for note in notes):
+        explained.add("cluster.network.topology")
+    unused = unused_keys(
+        plan, "analytical" if engine == "analytical" else "event", seed
+    )
+    return notes + unused_notes({k: unused[k] for k in unused if k not in explained})
+
+
+def unused_notes(reasons: Mapping[str, str]) -> list[str]:
+    """A note for each written key that does not change the prediction."""
+    return [f"{key} changes nothing: {reason}" for key, reason in reasons.items()]
 
 
 def engine_notes(plan: Plan, engine: str) -> list[str]:

@@ -90,8 +90,9 @@ class BatchSection(Section):
     )
     micro: Dimension = Field(
         default=DERIVED,
-        description="Samples a replica processes at once, b; left out, the most that"
-        " fit into a device's memory, and in a pipeline leave four for each rank.",
+        description="Samples a replica processes at once, b; left out, the fastest"
+        " size that fits in memory and leaves four micro-batches per pipeline rank"
+        " (the largest, if that needs under 16 GiB).",
         examples=[2],
         json_schema_extra=without_default,
     )

@@ -63,8 +63,9 @@ class ParallelismSection(Section):
         default=0,
         description="States that those devices divide instead of each holding all"
         " (ZeRO): of the optimizer, 1; gradients too, 2; parameters too, 3, as FSDP."
-        " Left out beside batch.micro, 3 if whole states do not fit (in each node, if"
-        " that costs no smaller micro-batches), or 1 with a pipeline.",
+        " If batch.micro is left out too, a job that needs over 16 GiB per GPU gets the"
+        " fastest that fits of 0, 3 within each node and 3 across nodes (0 and 1 with a"
+        " pipeline).",
     )
     shard: Degree = Field(
         default=DERIVED,
