@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from rehearsal.simulator.interop.importing.numbers import integer
-from rehearsal.simulator.planning.text.dumping import toml_value
+from rehearsal.simulator.planning.text.dumping import to_toml, toml_comment, toml_value
 
 _TABLES = (
-    *("model", "batch", "parallelism", "training", "synchronization"),
-    *("cluster", "cluster.network", "run"),
+    "model",
+    "batch",
+    "parallelism",
+    "training",
+    "synchronization",
+    "cluster",
+    "run",
 )
-_LAYERS = "parallelism.layers"
 
 
 @dataclass()
@@ -78,41 +82,14 @@ class Draft:
 
     def text(self) -> str:
         """The plan as TOML, with a comment on all that was assumed or left out."""
-        lines = [
-            f"# Written by `simulate import {_plain(self.source)}`.",
-            "# A comment behind a value says what the file did not say.",
-        ]
-        if self.title:
-            lines.append(f"title = {toml_value(self.title)}")
-        for table in _TABLES:
-            lines += self._table(table)
-            if table == "parallelism":
-                for layers in self.values.get(_LAYERS, ()):
-                    lines += ["", f"[[{_LAYERS}]]", *_lines(layers)]
-        return "\n".join([*lines, *_grouped(self.left, self.source)]) + "\n"
-
-    def _table(self, name: str) -> Iterator[str]:
-        own = {
-            key: value
-            for key, value in self.values.items()
-            if key.rpartition(".")[0] == name and key != _LAYERS
-        }
-        if own:
-            yield ""
-            yield f"[{name}]"
-        for key, value in own.items():
-            note = f"  # {_plain(self.notes[key])}" if key in self.notes else ""
-            yield f"{key.rpartition('.')[2]} = {toml_value(value)}{note}"
-
-
-def _lines(table: Mapping[str, Any]) -> Iterator[str]:
-    return (f"{key} = {toml_value(value)}" for key, value in table.items())
-
-
-def _plain(text: str) -> str:
-    """A text as a comment may have it: on one line, without control characters."""
-    flat = " ".join(text.split())
-    return "".join(sign if sign.isprintable() else "?" for sign in flat)
+        heading = (
+            f"Written by `simulate import {self.source}`.",
+            "A comment behind a value says what the file did not say.",
+        )
+        tables = self.mapping()
+        ordered = {name: tables[name] for name in _TABLES if name in tables} | tables
+        left = "".join(f"{line}\n" for line in _grouped(self.left, self.source))
+        return to_toml(ordered, heading, self.notes) + left
 
 
 def _grouped(left: Iterable[tuple[str, str]], source: str) -> Iterator[str]:
@@ -124,8 +101,8 @@ def _grouped(left: Iterable[tuple[str, str]], source: str) -> Iterator[str]:
             lines.append(line)
     if groups:
         yield ""
-        yield f"# Of {_plain(source)}, no key of a plan stands for the following."
+        yield toml_comment(f"Of {source}, no key of a plan stands for the following.")
     for reason, lines in groups.items():
         yield "#"
-        yield f"# {_plain(reason[:1].upper() + reason[1:])}:"
-        yield from (f"#   {_plain(line)}" for line in lines)
+        yield toml_comment(f"{reason[:1].upper()}{reason[1:]}:")
+        yield from (toml_comment(f"  {' '.join(line.split())}") for line in lines)
