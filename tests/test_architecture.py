@@ -163,7 +163,7 @@ def test_calibration_is_loaded_by_name_when_it_is_asked_for():
 def test_every_import_is_declared():
     """What is imported is ours, python's, or in pyproject.toml."""
     project = read(ROOT / "pyproject.toml").replace("-", "_")
-    known = OURS | set(sys.stdlib_module_names) | {"old_names"}
+    known = OURS | set(sys.stdlib_module_names) | {"old_names", "rehearsal"}
     known |= {"typing_extensions", "pydantic_core"}
     for package in sorted(OURS):
         for path in files_of(package):

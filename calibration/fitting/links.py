@@ -11,7 +11,6 @@ as in `rehearsal.calibration.fitting.profile`.
 
 from __future__ import annotations
 
-import argparse
 import sys
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -20,10 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import click
 import numpy as np
 from numpy.typing import NDArray
 from scipy.optimize import least_squares
 
+from rehearsal.calibration.program import run_program
 from rehearsal.calibration.score_files.files import read_score_file
 from rehearsal.calibration.scoring.score import row_plan
 from rehearsal.simulator.planning.text.dumping import to_toml
@@ -31,6 +32,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
 )
+from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import PROFILES, named_profile, parse_profile
 from rehearsal.topologies.profile_keys import LINK_OPTIONS, LINK_UNITS
@@ -179,19 +181,25 @@ def _time(plan: CollectivePlan, profile: Profile) -> Seconds:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the fits that the command line names, and write their profiles."""
-    parser = argparse.ArgumentParser(
-        prog="python -m rehearsal.calibration.fitting.links"
-    )
-    known = sorted(path.stem for path in FOLDER.glob("*.toml"))
-    parser.add_argument("names", nargs="+", choices=known, metavar="NAME")
-    for name in parser.parse_args(arguments).names:
+    """Run the command line and return the exit code."""
+    return run_program(_fit, arguments)
+
+
+@click.command("fitting.links")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    type=click.Choice(sorted(path.stem for path in FOLDER.glob("*.toml"))),
+)
+def _fit(names: Sequence[str]) -> None:
+    """Run declared link fits, and write their profiles."""
+    for name in names:
         problem = read_problem(name)
         text = profile_text(problem, fit_links(problem))
-        (PROFILES / f"{name}.toml").write_text(text, "utf-8")
+        write_text(PROFILES / f"{name}.toml", text)
         named_profile.cache_clear()
         sys.stdout.write(text)
-    return 0
 
 
 if __name__ == "__main__":

@@ -287,7 +287,8 @@ def _all(context: click.Context, /, **options: Any) -> None:
     """Run links, study, real, apart, orders and capacity."""
     if not options["predict"]:
         context.invoke(_links)
-        links.main([_LINKS])
+        if code := links.main([_LINKS]):
+            context.exit(code)
     for name, command in (("study", _timed), ("real", _real), ("apart", _apart)):
         path = options["write"]
         if path and name != "study":  # the three would overwrite each other's rows

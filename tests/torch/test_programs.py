@@ -10,6 +10,7 @@ STUDY = "--seed --plans --repeats --predict --resume --write"
 PROGRAMS = [
     ("emulation.__main__", [], "--bandwidth --seed --rounds --queueing --unplug"),
     ("fitting.kernels", [], "pytorch-p40"),
+    ("fitting.links", [], "gloo-emulated"),
     ("fitting.profile", [], "--output --dry-run"),
     ("gpu_suite", [], "FOLDER --budget --device --grid"),
     ("machine.study", [], "PROFILE OUT cpu"),
