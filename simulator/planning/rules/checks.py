@@ -52,6 +52,7 @@ from rehearsal.simulator.planning.rules.synchronization import (
     portion_faults,
     scheme_faults,
     worker_faults,
+    worker_group_faults,
 )
 from rehearsal.simulator.planning.rules.tokens import context_faults, expert_faults
 from rehearsal.simulator.planning.tables.index import (
@@ -213,6 +214,7 @@ def _mesh_faults(
             yield from worker_faults(
                 sections.synchronization, sections.cluster, sections.stage_times, data
             )
+            yield from worker_group_faults(sections.synchronization, parallelism, data)
 
 
 def _algorithm_faults(

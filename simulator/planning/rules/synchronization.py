@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from rehearsal.models.model import Model
+from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.hardware import build_cluster
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ClusterSection,
+    ParallelismSection,
     StageTimesSection,
     SynchronizationSection,
 )
@@ -114,6 +116,39 @@ def worker_faults(
         remedy = "whole nodes, or whole workers on a node"
         keys = ("cluster.devices_per_node",)
         yield Fault(_WORKERS, problem, remedy, involves=keys)
+
+
+def worker_group_faults(
+    synchronization: SynchronizationSection, parallelism: ParallelismSection, data: int
+) -> Iterator[Fault]:
+    """Faults in groups that communicate in every step, and must fit inside a worker.
+
+    Args:
+        synchronization: how replicas agree.
+        parallelism: of the whole plan.
+        data: replicas [1].
+    """
+    count = synchronization.workers or data
+    if synchronization.scheme not in RELAXED or data % count:
+        return
+    replicas = data * parallelism.context
+    ranks = replicas // count
+    involves = (_SCHEME, _WORKERS)
+    for name, size in (
+        ("expert", parallelism.expert_ranks),
+        ("shard", parallelism.shard or 1),
+    ):
+        if ranks % size and not replicas % size:
+            problem = (
+                f"a group of {size} ranks must fit inside a worker, and each of the"
+                f" {count} workers has {ranks}"
+            )
+            remedy = f"write a smaller {name} or fewer {_WORKERS}"
+            yield Fault(f"parallelism.{name}", problem, remedy, involves=involves)
+    row = TABLE.get(("all-reduce", synchronization.algorithm))
+    if row and not row.allows(replicas) and (reason := row.allows(ranks)):
+        problem, remedy = f"inside a worker, {reason}", "choose another, such as ring"
+        yield Fault("synchronization.algorithm", problem, remedy, involves=involves)
 
 
 def portion_faults(

@@ -1,0 +1,39 @@
+"""What must fit inside one worker of a relaxed scheme, and what stays out of it."""
+
+import pytest
+
+from rehearsal import Plan, PlanError, simulate
+
+TABLES = {
+    "model": {"name": "llama2-7b", "layers": 2},
+    "batch": {"global": 8, "micro": 1},
+    "cluster": {"device": "a100-sxm4-80gb", "nodes": 4, "devices_per_node": 2},
+    "synchronization": {"scheme": "local-sgd", "workers": 4},
+}
+
+
+@pytest.mark.parametrize(
+    ("key", "others"),
+    [
+        ("parallelism.expert", {"model.experts": 4, "model.top_k": 1}),
+        ("parallelism.shard", {"parallelism.zero": 3}),
+    ],
+)
+def test_a_group_that_spans_workers_is_refused_when_the_plan_loads(key, others):
+    assert simulate(Plan.from_mapping(TABLES, others | {key: 2})).step_time_s > 0
+    with pytest.raises(PlanError, match=f"{key}.*: a group of 4 ranks must fit"):
+        Plan.from_mapping(TABLES, others | {key: 4})
+
+
+@pytest.mark.parametrize("library", ["mxnet", "tensorflow"])
+def test_a_librarys_parameter_servers_do_not_appear_inside_a_worker(library):
+    result = simulate(Plan.from_mapping(TABLES, {"training.library": library}))
+    assert not {"push", "pull"} & {row.op for row in result.ledger}
+
+
+@pytest.mark.parametrize("exchange", ["d-psgd", "sgp", "ad-psgd"])
+def test_gossip_of_a_single_worker_exchanges_nothing(exchange):
+    keys = {"scheme": "gossip", "workers": 1, "exchange": exchange}
+    result = simulate(Plan.from_mapping(TABLES | {"synchronization": keys}))
+    assert result.step_time_s == pytest.approx(result.run.step_time_s, rel=0.02)
+    assert [pace.received for pace in result.run.paces] == [0]
