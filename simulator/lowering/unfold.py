@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 
 from rehearsal.models.work import Work
@@ -65,8 +65,14 @@ def unfold(workload: Workload, degrees: Degrees) -> Workload:
     steps = {body: _split(body) for body in {op.body for op in workload.ops}}
     pieces: list[_Piece] = []
     finals: list[dict[int, set[int]]] = []  # per folded op: rank -> its last pieces
+    # A piece on another stream still keeps the order of its folded op's stream.
+    tails: dict[tuple[int, Stream], set[int]] = defaultdict(set)
     for folded, op in enumerate(workload.ops):
         latest: dict[int, set[int]] = defaultdict(set)
+        forks = len(steps[op.body][0]) > 1
+        for rank in chain.from_iterable(mesh.groups(op.ranks, None)):
+            if forks or len(tails[rank, op.stream]) > 1:
+                latest[rank] = tails[rank, op.stream]
         for number, step in enumerate(steps[op.body]):
             now: dict[int, set[int]] = defaultdict(set)
             for branch in step:
@@ -77,6 +83,7 @@ def unfold(workload: Workload, degrees: Degrees) -> Workload:
                     pieces.append(_Piece(folded, ranks, branch, after, number == 0))
             latest = now
         finals.append(latest)
+        tails.update({(rank, op.stream): last for rank, last in latest.items()})
     for piece in pieces:
         if piece.is_first:
             befores = (finals[other] for other in workload.ops[piece.folded].after)

@@ -5,6 +5,7 @@ from dataclasses import asdict
 import pytest
 from hypothesis import given, settings
 
+from rehearsal import Plan
 from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
 from rehearsal.simulator.prediction.results.of_step import run
 from rehearsal.simulator.prediction.step.job import prepare
@@ -99,3 +100,14 @@ def test_ledgers_are_equal_to_the_last_bit_where_messages_are_no_whole_bytes():
     ]
     assert any(row.bytes % 1 for row in rows[0])
     assert rows[0] == rows[1]
+
+
+def test_an_overlapped_tensor_collective_at_the_edge_of_a_pass_keeps_its_order():
+    tables = {
+        "model": {"name": "gpt2-medium", "layers": 2, "vocabulary": 51200},
+        "batch": {"global": 2, "micro": 1},
+        "parallelism": {"tensor": 2},
+        "training": {"library": "megatron-bridge-performance"},
+        "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-25"}},
+    }
+    assert_folding_changes_nothing(Plan.from_mapping(tables))
