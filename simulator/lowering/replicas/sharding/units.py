@@ -258,5 +258,10 @@ def _weights(plan: Plan, layer: Layer, settings: LayerSettings) -> tuple[Count, 
     mesh = plan.parallelism
     if mesh.gather == "layer" or settings.zero < 3:
         return ()
-    each = (local_parameters(operator, mesh.tensor) for operator in layer.operators)
+    # Experts that not all replicas hold have a message of their own, in another group.
+    each = (
+        local_parameters(operator, mesh.tensor)
+        for operator in layer.operators
+        if settings.expert == 1 or not isinstance(operator, ExpertLinear)
+    )
     return tuple(count for count in each if count > _KEPT)
