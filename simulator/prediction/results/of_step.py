@@ -37,10 +37,12 @@ from rehearsal.simulator.prediction.step.job import (
     priced,
     staged,
 )
+from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.steady import Run, few_rounds
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import Seconds
 
 
 def predict_step(  # noqa: PLR0913 - a plan and five options
@@ -81,11 +83,13 @@ def _result(step: Ran, rounds: Rounds, engine: Engine, seed: int) -> Prediction:
     """
     job, spans = step
     plan = job.plan
-    wait = reading_wait(plan, spans.step_time)
-    step_time = spans.step_time + wait
+    short, less = rounds.one_more[0], rounds.few[0]
+    queued = nic_wait(short, spans.step_time, less, max(rounds.rest - 1, 0))
+    wait = reading_wait(plan, spans.step_time + queued)
+    step_time = spans.step_time + queued + wait
     samples = plan.batch.global_
     fullest = cache(lambda: step_peak(job) if rounds.rest else peak(job))
-    parts = cache(lambda: with_reading(_breakdown(rounds), wait))
+    parts = cache(lambda: with_reading(_with_queue(_breakdown(rounds), queued), wait))
     interval = cache(lambda: step_interval(plan, job, parts))
     known = {
         "engine": engine,
@@ -144,6 +148,12 @@ def _breakdown(rounds: Rounds) -> Breakdown:
             for name, part in asdict(parts).items()
         }
     )
+
+
+def _with_queue(parts: Breakdown, queued: Seconds) -> Breakdown:
+    """Parts of a step whose messages also wait for the NICs that they share."""
+    exposed = parts.exposed_communication_s + queued
+    return replace(parts, exposed_communication_s=exposed)
 
 
 def _ledger(rounds: Rounds, degrees: Degrees) -> tuple[LedgerRow, ...]:

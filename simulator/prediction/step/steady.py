@@ -32,6 +32,7 @@ from rehearsal.simulator.prediction.step.job import (
     job_graph,
     priced,
 )
+from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from rehearsal.topologies.units import Ratio, Seconds
@@ -165,7 +166,10 @@ def analytical_step_time(base: ScheduledPlan) -> Seconds:
         DeadlockError: the schedule cannot run.
     """
     steady = few_rounds(base, _run)
-    return _run(priced(in_order(base))).time if steady is None else steady.time
+    if steady is None:
+        run = _run(priced(in_order(base)))
+        return run.time + nic_wait(run.job, run.time)
+    return steady.time + nic_wait(steady.run.job, steady.time, steady.less, steady.more)
 
 
 def _run(job: Job) -> Run:

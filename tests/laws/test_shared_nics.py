@@ -1,0 +1,41 @@
+"""Messages on different streams share a node's NICs, also on the ideal switch."""
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.prediction.step.job import staged
+from rehearsal.simulator.prediction.step.steady import analytical_step_time
+
+LINE_RATE = 1e9 / 8
+
+
+def plan(micro_batches, replicas, **parallelism):
+    network = {"link": "roce-25", "bandwidth": "1 Gbit/s"}
+    nodes = replicas * parallelism.get("pipeline", 1)
+    return Plan.from_mapping(
+        {
+            "model": {"name": "llama2-7b", "layers": 3, "sequence_length": 1024},
+            "batch": {"global": micro_batches * replicas, "micro": 1},
+            "parallelism": parallelism,
+            "cluster": {"device": "h100-sxm5-80gb", "nodes": nodes, "network": network},
+        }
+    )
+
+
+@pytest.mark.parametrize("micro_batches", [1, 3, 40])
+def test_hybrid_sharding_across_nodes_takes_the_time_of_all_its_bytes(micro_batches):
+    given = plan(micro_batches, 4, zero=2, shard=2)
+    result = simulate(given)
+    # Between two ranks, an all-reduce sends its whole buffer and the others half.
+    sent = sum(
+        row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger
+    )
+    assert 1 <= result.step_time_s / (sent / 4 / LINE_RATE) < 1.1
+    assert analytical_step_time(staged(given)) == pytest.approx(result.step_time_s)
+    parts = result.to_json()["breakdown"].values()
+    assert sum(parts) == pytest.approx(result.step_time_s)
+
+
+def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
+    result = simulate(plan(32, 1, pipeline=3, schedule="zb-h2"))
+    assert result.step_time_s >= 2 * 32 * (1024 * 4096 * 2) / LINE_RATE
