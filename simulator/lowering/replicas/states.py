@@ -41,7 +41,9 @@ def kept_precision(plan: Plan) -> str:
     """Format in which parameters are kept from step to step."""
     training, rule = plan.training, sharding_of(plan)
     is_divided = rule is not None and rule.stage == 3
-    usual = "fp32" if is_divided and training.master_weights else training.precision
+    # The shards are the fp32 master copy, unless there is none or the host has it.
+    is_master = is_divided and training.master_weights and not training.offload
+    usual = "fp32" if is_master else training.precision
     return training.parameter_precision or usual
 
 
