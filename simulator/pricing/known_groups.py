@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.pricing.placement import Group, Spread
 from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import Axis
+from rehearsal.simulator.primitives.workload import Axis, Pattern
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
@@ -19,11 +19,11 @@ class KnownGroups(NamedTuple):
     """Groups found so far.
 
     Fields:
-        of_messages: by axis, pair of ranks, and whether all send to all.
+        of_messages: by axis, pair of ranks and pattern.
         rings: by axis, and how it lies on nodes.
     """
 
-    of_messages: dict[tuple[Axis, tuple[int, int], bool], Group]
+    of_messages: dict[tuple[Axis, tuple[int, int], Pattern], Group]
     rings: dict[tuple[Axis, Spread], Group]
 
 

@@ -206,7 +206,7 @@ def spread_group(
     networks = link_fits(cluster.network, profile)
     reached = cable_share(cluster.fabric, size)
     inside = long_rate(fabrics[0], cluster.fabric)
-    copied = host_rate(cluster, is_collective=axis not in _TRANSFERS) / sharing
+    copied = host_rate(cluster, is_collective=axis != "pipeline") / sharing
     carried = [
         minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks
     ]

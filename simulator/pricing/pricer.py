@@ -16,6 +16,7 @@ from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.use import algorithm_for
 from rehearsal.simulator.cost_models.formulas.elementwise import (
     is_number,
+    minimum,
     where,
 )
 from rehearsal.simulator.cost_models.formulas.messages import (
@@ -66,13 +67,14 @@ from rehearsal.simulator.primitives.workload import (
     HostTask,
     Item,
     Message,
+    Pattern,
     Phase,
     Repeat,
 )
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import FlopPerSecond, Ratio, Seconds
+from rehearsal.topologies.units import BytesPerSecond, FlopPerSecond, Ratio, Seconds
 
 _OF_LISTS = frozenset({"all-gather", "reduce-scatter"})
 
@@ -234,7 +236,7 @@ class Pricer:
             return where(ring.num_ranks > 1, self._exchange_time(item, ring), 0.0)
         match item.pattern:
             case "send" | "neighbour-exchange":
-                time = transfer_time(item.size, ring.transfer, ring.bandwidth)
+                time = transfer_time(item.size, ring.transfer, _one_sender(ring))
             case _:
                 time = self._collective_time(item, ring)
         return where(ring.num_ranks > 1, time, 0.0)
@@ -360,7 +362,7 @@ class Pricer:
 
         A few bytes of a library whose choice is not known have the first protocol.
         """
-        key = (item.axis, item.pair, item.pattern == "all-to-all")
+        key = (item.axis, item.pair, item.pattern)
         if not is_number(item.pair[1]):
             return self._new_group(*key)
         known = self._groups.of_messages
@@ -368,14 +370,16 @@ class Pricer:
             known[key] = self._new_group(*key)
         return known[key]
 
-    def _new_group(self, axis: Axis, pair: tuple[int, int], is_spread: bool) -> Group:
-        if is_spread:
+    def _new_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> Group:
+        if pattern == "all-to-all":
             return exchange_group(axis, self.degrees, self.cluster, self.profile)
         place = (axis, self.degrees, self.cluster.devices_per_node, pair)
         try:
             over = _known_spread(*place)
         except TypeError:  # arrays, of many plans, have no hash
             over = spread(*place)
+        if axis == "pipeline" and pattern != "send":
+            axis = "embedding"  # likewise a collective of two stages, under its limits
         if _is_of_many(*over):
             return self._new_ring(axis, over)
         rings = self._groups.rings
@@ -387,6 +391,14 @@ class Pricer:
         ring = spread_group(axis, self.degrees, self.cluster, self.profile, over)
         has_first = axis in FEW_BYTES and not self._knows_library
         return replace(ring, lanes=()) if has_first else ring
+
+
+def _one_sender(ring: Group) -> BytesPerSecond:
+    """Bandwidth from one rank to another: through its own NICs, not all of its node."""
+    if ring.nics is None:
+        return ring.bandwidth
+    own = minimum(ring.bandwidth, ring.nics.rank)
+    return where(ring.num_nodes > 1, own, ring.bandwidth)
 
 
 def _is_of_many(*values: object) -> bool:

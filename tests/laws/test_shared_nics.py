@@ -39,3 +39,27 @@ def test_hybrid_sharding_across_nodes_takes_the_time_of_all_its_bytes(micro_batc
 def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
     result = simulate(plan(32, 1, pipeline=3, schedule="zb-h2"))
     assert result.step_time_s >= 2 * 32 * (1024 * 4096 * 2) / LINE_RATE
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        # The tied embedding's all-reduce and DualPipe's have the limit of TCP.
+        {"parallelism.pipeline": 2},
+        {"parallelism.pipeline": 2, "parallelism.schedule": "dualpipe"},
+        # A step of ring attention leaves a node through the sender's NIC alone.
+        {"parallelism.context": 4, "cluster.network.link": "infiniband-sdr"},
+    ],
+)
+def test_the_switch_gives_two_ranks_what_an_idle_star_does(keys):
+    network = {"link": "ethernet-100", "adapters_per_node": 2}
+    tables = {
+        "model": {"name": "gpt2", "layers": 2, "attention": "flash"},
+        "batch": {"global": 8, "micro": 1},
+        "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 2},
+    }
+    tables["cluster"]["network"] = network
+    switch = Plan.from_mapping(tables, keys)
+    star = switch.replace({"cluster.network.topology": "star"})
+    expected = simulate(star, engine="analytical").step_time_s
+    assert simulate(switch).step_time_s == pytest.approx(expected, rel=0.01)
