@@ -1,0 +1,45 @@
+"""Vendor figures, typed in here so that the bounds do not depend on the catalogue."""
+
+
+def _peaks(*tflops):
+    return dict(zip(("fp32", "tf32", "fp16", "bf16", "fp8"), tflops, strict=False))
+
+
+# Dense peak in TFLOP/s, by number format.
+PEAK_TFLOPS = {
+    "v100-sxm2-32gb": {"fp32": 15.7, "fp16": 125},
+    "a100-sxm4-40gb": _peaks(19.5, 156, 312, 312),
+    "a100-sxm4-80gb": _peaks(19.5, 156, 312, 312),
+    "a100-pcie-80gb": _peaks(19.5, 156, 312, 312),
+    "h100-sxm5-80gb": _peaks(67, 495, 990, 990, 1979),
+    "h200-sxm-141gb": _peaks(67, 495, 990, 990, 1979),
+    "b200-sxm-180gb": _peaks(80, 1125, 2250, 2250, 4500),
+    "rtx-4090": _peaks(82.6, 82.6, 165.2, 165.2, 330.3),
+    "mi300x": _peaks(163.4, 653.7, 1307.4, 1307.4, 2614.9),
+}
+
+# Line rate of one NIC in Gbit/s, each way.
+LINE_RATE_GBITS = {
+    "ethernet-1": 1,
+    "ethernet-10": 10,
+    "ethernet-25": 25,
+    "ethernet-100": 100,
+    "ethernet-400": 400,
+    "roce-10": 10,
+    "roce-25": 25,
+    "roce-100": 100,
+    "roce-400": 400,
+    "efa-100": 100,
+    "efa-400": 400,
+    "slingshot-200": 200,
+    "infiniband-sdr": 8,
+    "infiniband-edr": 100,
+    "infiniband-hdr": 200,
+    "infiniband-ndr": 400,
+}
+
+BYTES = {"fp32": 4, "tf32": 4, "fp16": 2, "bf16": 2, "fp8": 1, "int8": 1, "int4": 0.5}
+
+# Parameters and multiply-adds of a 224 x 224 image, rounded down from torchvision's
+# model table.
+CONVNETS = {"resnet18": (11.6e6, 1.81e9), "vgg11": (132.8e6, 7.6e9)}

@@ -1,0 +1,476 @@
+"""Seeded generator of small, valid plans that cross the simulator's features.
+
+A plan is a dict of dotted keys. It starts as a data-parallel job, and each feature then
+proposes keys. A proposal that the plan validation refuses is dropped, so a combination
+joins the generator on the day it is supported.
+
+To add a feature, write a function `(rng, plan) -> keys` under `@feature(share)`. Each
+feature has its own random stream, so a new one leaves the draws of the others alone. If
+it removes FLOP or bytes, teach `bounds.py` too.
+"""
+
+from random import Random
+
+from rehearsal import PlanError
+from tests.oracles.data_sheets import CONVNETS, LINE_RATE_GBITS, PEAK_TFLOPS
+from tests.oracles.product import validate
+
+SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
+FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
+COLLECTIVE_SHARE = 0.12
+
+FEATURES = []
+
+
+def feature(share, *, collectives=False):
+    """Register a feature that is proposed for `share` of the training plans.
+
+    Args:
+        share: probability of a proposal.
+        collectives: whether `[collective]` plans get it too.
+    """
+
+    def register(propose):
+        FEATURES.append((propose, share, collectives))
+        return propose
+
+    return register
+
+
+def generate(seed):
+    """The plan of a seed, and the names of the features in it."""
+    rng = Random(seed)
+    is_collective = rng.random() < COLLECTIVE_SHARE
+    plan = _collective(rng) if is_collective else _training(rng)
+    names = []
+    for propose, share, collectives in FEATURES:
+        rng = Random(f"{seed} {propose.__name__}")
+        if rng.random() >= share or (is_collective and not collectives):
+            continue
+        keys = propose(rng, plan)
+        if keys and _is_valid(proposed := _without_none(plan | keys)):
+            plan = proposed
+            names.append(propose.__name__)
+    return plan, names
+
+
+def _is_valid(plan):
+    try:
+        validate(plan)
+    except PlanError:
+        return False
+    except Exception:  # noqa: BLE001 - keep the plan, so that the checker reports it
+        return True
+    return True
+
+
+def _without_none(plan):
+    return {key: value for key, value in plan.items() if value is not None}
+
+
+def _some(rng, table, share=0.3, **choices):
+    """A random value for about `share` of the keys of a table."""
+    return {
+        f"{table}.{key}": rng.choice(values)
+        for key, values in choices.items()
+        if rng.random() < share
+    }
+
+
+def _divisors(number):
+    return [each for each in range(1, number + 1) if number % each == 0]
+
+
+def _devices(plan):
+    return plan["cluster.nodes"] * plan["cluster.devices_per_node"]
+
+
+def replicas(plan):
+    """Data-parallel degree."""
+    count = _devices(plan)
+    for axis in ("tensor", "pipeline", "context"):
+        count //= plan.get(f"parallelism.{axis}", 1)
+    return count
+
+
+def _split(rng, plan, axis):
+    """Keys that move a factor from the replicas to `axis`, at equal micro-batches."""
+    degrees = [each for each in (2, 2, 3, 4) if replicas(plan) % each == 0]
+    if not degrees:
+        return {}
+    degree = rng.choice(degrees)
+    return {
+        f"parallelism.{axis}": degree,
+        "batch.global": plan["batch.global"] // degree,
+    }
+
+
+def _cluster(rng, links, shapes):
+    nodes, per_node = rng.choice(shapes)
+    return {
+        "cluster.device": rng.choice(list(PEAK_TFLOPS)),
+        "cluster.nodes": nodes,
+        "cluster.devices_per_node": per_node,
+        "cluster.network.link": rng.choice(links),
+        "cluster.network.adapters_per_node": rng.choice([1, 1, 2, per_node]),
+    }
+
+
+def _collective(rng):
+    shapes = [(2, 1), (4, 1), (5, 1), (8, 1), (2, 2), (3, 2), (4, 2), (2, 8), (4, 4)]
+    pattern = rng.choice(list(ALGORITHMS))
+    plan = _cluster(rng, list(LINE_RATE_GBITS), shapes)
+    plan["collective.pattern"] = pattern
+    plan["collective.size"] = f"{rng.choice([1, 64, 4096, 65536, 1048576])} KiB"
+    return plan
+
+
+def _training(rng):
+    """A data-parallel job; slow links and short samples make it communication-bound."""
+    shapes = [(2, 1), (3, 1), (4, 1), (2, 2), (2, 2), (3, 2), (4, 2), (2, 4), (2, 4)]
+    is_slow = rng.random() < 0.57
+    if not is_slow:
+        shapes += [(1, 1), (1, 4)]
+    if rng.random() < 0.04:
+        shapes = [(8, 1), (4, 4), (2, 8)]
+    plan = _cluster(rng, SLOW_LINKS if is_slow else FAST_LINKS, shapes)
+    plan |= _model(rng, [256, 1024] if is_slow else [2048, 4096])
+    micro = rng.choice([1, 2, 4] if "model.heads" in plan else [16, 128])
+    count = rng.choice([1, 1, 1, 1, 2, 2, 2, 3, 4, 5, 8])
+    plan |= {"batch.micro": micro, "batch.global": micro * count * _devices(plan)}
+    if "bf16" not in PEAK_TFLOPS[plan["cluster.device"]]:
+        plan["training.precision"] = "fp16"
+    return plan
+
+
+def _model(rng, lengths):
+    family = rng.choices(["llama", "gpt", "bert", "mlp", "convnet"], [48, 34, 8, 7, 3])[
+        0
+    ]
+    if family == "convnet":
+        return {"model.name": rng.choice(list(CONVNETS))}
+    hidden = rng.choice([768, 1536])
+    if family == "mlp":
+        widths = [hidden, *[2 * hidden] * rng.choice([1, 3]), 120]
+        return {"model.family": "mlp", "model.widths": widths}
+    keys = {
+        "family": family,
+        "layers": rng.choice([1, 2, 2, 3]),
+        "hidden": hidden,
+        "heads": 12,
+        "feed_forward": rng.choice([2, 4]) * hidden,
+        "sequence_length": rng.choice(lengths) * 3 // 2,
+        "vocabulary": rng.choice([1536, 12288]),
+    }
+    if family == "llama":
+        keys["kv_heads"] = rng.choice([4, 12])
+    return {f"model.{key}": value for key, value in keys.items()}
+
+
+# Model and layout
+
+
+@feature(0.2)
+def experts(rng, plan):
+    keys = {"model.experts": rng.choice([4, 12]), "model.top_k": rng.choice([1, 2])}
+    keys["model.expert_feed_forward"] = 768
+    return keys | _some(rng, "model", shared_experts=[1])
+
+
+@feature(0.3)
+def tensor(rng, plan):
+    keys = _split(rng, plan, "tensor")
+    if keys and rng.random() < 0.5:
+        keys["parallelism.sequence"] = True
+        keys |= _some(rng, "parallelism", async_tensor=[True])
+    return keys and keys | _some(rng, "parallelism", overlap_tensor=[True])
+
+
+@feature(0.3)
+def pipeline(rng, plan):
+    keys = _split(rng, plan, "pipeline")
+    if keys and "model.layers" in plan:
+        keys["model.layers"] = keys["parallelism.pipeline"]
+    return keys and keys | _some(rng, "parallelism", 0.2, overlap_sends=[True, False])
+
+
+@feature(0.6)
+def schedule(rng, plan):
+    stages = plan.get("parallelism.pipeline")
+    if not stages:
+        return {}
+    name = rng.choice(
+        [
+            "gpipe",
+            "interleaved",
+            "interleaved",
+            "zb-h1",
+            "zb-h2",
+            "zb-v",
+            "zb-auto",
+            "dualpipe",
+        ]
+    )
+    keys = {"parallelism.schedule": name}
+    if name in {"interleaved", "zb-v"}:
+        keys["model.layers"] = 2 * stages
+    if name == "interleaved":
+        keys["parallelism.virtual_stages"] = 2
+        keys |= _some(rng, "parallelism", 0.2, overlap_passes=[True])
+    if name in {"interleaved", "dualpipe"}:
+        count = stages * rng.choice([2, 2, 4] if name == "dualpipe" else [1, 2, 3])
+        keys["batch.global"] = plan["batch.micro"] * replicas(plan) * count
+    return keys
+
+
+@feature(0.15)
+def rank_order(rng, plan):
+    is_pipelined = "parallelism.pipeline" in plan
+    return is_pipelined and {"parallelism.order": "tensor-pipeline-data"}
+
+
+@feature(0.15)
+def context(rng, plan):
+    keys = _split(rng, plan, "context")
+    options = _some(
+        rng, "parallelism", context_method=["all-gather"], context_balanced=[False]
+    )
+    return keys and keys | options | {"model.attention": "flash"}
+
+
+@feature(0.8)
+def expert_parallel(rng, plan):
+    degrees = _divisors(replicas(plan) * plan.get("parallelism.context", 1))[1:]
+    if "model.experts" not in plan or not degrees:
+        return {}
+    keys = {"parallelism.expert": rng.choice(degrees)}
+    keys |= _some(rng, "training", 0.2, dispatch_precision=["fp8"])
+    return keys | _some(
+        rng,
+        "parallelism",
+        0.2,
+        expert_tensor=[1],
+        expert_imbalance=[1.5],
+        expert_neighbours=[2],
+    )
+
+
+@feature(0.12)
+def scheme(rng, plan):
+    workers = rng.choice(_divisors(replicas(plan))[1:] or [1])
+    period = [1, 2, 8]
+    servers = {"servers": [1, 2], "dedicated_servers": [True]}
+    options = {
+        "asynchronous": servers,
+        "downpour": {"n_push": [2], "n_fetch": [2], **servers},
+        "sandblaster": servers,
+        "stale-synchronous": {"bound": [1, 3], **servers},
+        "backup-workers": {"backups": [1], **servers},
+        "elastic-averaging": {"period": period, **servers},
+        "local-sgd": {
+            "period": period,
+            "payload": ["fp16", "int8"],
+            "by_layer": [True],
+        },
+        "diloco": {
+            "period": [4, 8],
+            "payload": ["int4"],
+            "overlap_steps": [1],
+            "fragments": [2],
+        },
+        "asynchronous-diloco": {"period": period, "quorum": [2], **servers},
+        "gossip": {
+            "exchange": ["sgp", "ad-psgd"],
+            "neighbors": ["exponential", "complete"],
+        },
+    }
+    name = rng.choice([*options, "local-sgd", "diloco", "gossip"])
+    keys = {"synchronization.scheme": name, "synchronization.workers": workers}
+    return keys | _some(rng, "synchronization", 0.5, **options[name])
+
+
+@feature(0.1)
+def parameter_server(rng, plan):
+    if "synchronization.scheme" in plan:
+        return {}
+    return {"synchronization.scheme": "parameter-server"} | _some(
+        rng,
+        "synchronization",
+        servers=[1, 2],
+        dedicated_servers=[True],
+        sum_on=["device", "devices"],
+        whole_variables=[True],
+        pull=["before-use", "before-forward"],
+    )
+
+
+@feature(0.15)
+def lora(rng, plan):
+    keys = {"model.adapter_rank": rng.choice([8, 64])}
+    return keys | _some(rng, "model", adapter_matrices=["qkv"])
+
+
+@feature(0.18)
+def compression(rng, plan):
+    methods = ["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
+    keys = {"synchronization.compression": rng.choice(methods)}
+    return keys | _some(rng, "synchronization", 0.2, compression_between_nodes=[True])
+
+
+@feature(0.45)
+def zero(rng, plan):
+    stage = rng.choice([1, 2, 3, 3])
+    options = {"overlap_gather": [True], "sum_whole": [True]}
+    if stage == 3:
+        options = {"prefetch": [0, 2], "reshard": [False], "gather": ["weight"]}
+    if stage > 1:
+        options["reduce_each"] = [True, False]
+    return {"parallelism.zero": stage} | _some(rng, "parallelism", 0.2, **options)
+
+
+@feature(0.5)
+def hybrid_sharding(rng, plan):
+    groups = _divisors(replicas(plan) * plan.get("parallelism.context", 1))[1:-1]
+    is_sharded = "parallelism.zero" in plan
+    return is_sharded and groups and {"parallelism.shard": rng.choice(groups)}
+
+
+@feature(0.25)
+def recompute(rng, plan):
+    kind = rng.choice(["full", "full", "selective", "operators", "feed-forward"])
+    keys = {"parallelism.recompute": kind}
+    if kind == "full":
+        keys |= _some(rng, "parallelism", 0.2, recompute_early=[True])
+    return keys
+
+
+# Software
+
+
+@feature(0.3)
+def precision(rng, plan):
+    return {"training.precision": rng.choice(list(PEAK_TFLOPS[plan["cluster.device"]]))}
+
+
+@feature(0.5)
+def library(rng, plan):
+    names = """ddp deepspeed deepspeed deepspeed fms-fsdp fsdp hf-ddp hf-ddp-5 hf-fsdp
+        horovod internevo llm-foundry maxtext megatron-bridge megatron-lm mxnet nanotron
+        megatron-bridge-performance megatron-recipe nemo nemo-performance tensorflow
+        torchtitan torchtitan-2026-08 torchtitan-compiled"""
+    return {"training.library": rng.choice(names.split())}
+
+
+@feature(0.15)
+def offload(rng, plan):
+    return {"training.offload": True}
+
+
+@feature(0.2)
+def optimizer(rng, plan):
+    names = ["adam-8bit", "adafactor", "momentum", "muon", "sgd"]
+    return {"training.optimizer": rng.choice(names)}
+
+
+@feature(0.3)
+def buckets(rng, plan):
+    return _some(rng, "synchronization", 0.6, overlap=[False], bucket=["200 MB"])
+
+
+@feature(0.1)
+def cuda_graph(rng, plan):
+    return {"training.cuda_graph": True}
+
+
+_ALL_REDUCE = """ring bidirectional-ring multi-ring tree double-binary-tree torus-2d
+    recursive-doubling halving-doubling hierarchical parameter-server sharded-servers"""
+ALGORITHMS = {
+    "all-reduce": _ALL_REDUCE.split(),
+    "reduce-scatter": ["ring", "recursive-halving", "pat", "direct"],
+    "all-gather": ["ring", "recursive-doubling", "pat", "bruck", "direct"],
+    "all-to-all": ["pairwise", "bruck", "direct", "hierarchical"],
+    "broadcast": ["binomial", "chain", "scatter-all-gather"],
+    "reduce": ["binomial", "chain"],
+    "gather": ["direct", "binomial"],
+    "scatter": ["direct", "binomial"],
+}
+
+
+@feature(0.4, collectives=True)
+def algorithm(rng, plan):
+    if "collective.pattern" in plan:
+        return {
+            "collective.algorithm": rng.choice(ALGORITHMS[plan["collective.pattern"]])
+        }
+    names = ALGORITHMS["all-reduce"]
+    return rng.random() < 0.3 and {"synchronization.algorithm": rng.choice(names)}
+
+
+# Hardware
+
+
+@feature(0.2, collectives=True)
+def topology(rng, plan):
+    nodes = plan["cluster.nodes"]
+    leaves = rng.choice(_divisors(nodes)[1:] or [1])
+    options = {
+        "star": {},
+        "ring": {},
+        "wheel": {},
+        "full": {},
+        "random": {"probability": 0.7, "seed": rng.randrange(100)},
+        "torus": {"shape": [2, nodes // 2]},
+        "hypercube": {"dimension": nodes.bit_length() - 1},
+        "fat-tree": {"k": 4},
+        "rail-optimized": {"spines": 2},
+        "leaf-spine": {
+            "leaves": leaves,
+            "hosts_per_leaf": nodes // leaves,
+            "spines": 2,
+            "oversubscription": rng.choice([1, 4]),
+            "multipath": rng.choice(["split", "hashed"]),
+        },
+    }
+    name = rng.choice([*options, "leaf-spine"])
+    keys = {"topology": name, **options[name]}
+    return {f"cluster.network.{key}": value for key, value in keys.items()}
+
+
+@feature(0.08, collectives=True)
+def link_override(rng, plan):
+    return _some(
+        rng,
+        "cluster.network",
+        0.6,
+        bandwidth=["5 Gbit/s", "50 Gbit/s"],
+        latency=["1 ms"],
+    )
+
+
+@feature(0.04, collectives=True)
+def node_graph(rng, plan):
+    names = ["pcie-single-root", "pcie-dual-root", "nvlink-pairs"]
+    return {
+        "cluster.node.topology": rng.choice(names),
+        "cluster.node.pcie": "pcie-4-x16",
+    }
+
+
+@feature(0.1)
+def mixed_nodes(rng, plan):
+    node = {"nodes": [rng.randrange(plan["cluster.nodes"])]}
+    if rng.random() < 0.75:
+        node["device"] = rng.choice(list(PEAK_TFLOPS))
+    else:
+        node["slowdown"] = rng.choice([1.2, 3.0])
+    return {"cluster.stragglers": [node]}
+
+
+@feature(0.05)
+def automatic_micro_batch(rng, plan):
+    """Leave the micro-batch to the defaults, with a model that may not fit."""
+    keys = {"batch.micro": None}
+    if "model.hidden" in plan and rng.random() < 0.5:
+        keys |= {"model.hidden": 12288, "model.feed_forward": 49152}
+        keys["synchronization.bucket"] = "2 GB"
+    return keys

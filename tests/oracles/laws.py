@@ -1,0 +1,263 @@
+"""Laws that every prediction obeys, whatever its constants.
+
+A law takes a `Case` and yields a sentence for each violation. Laws share the case's
+prediction. Every exception to a law is marked "Exception:" and states its reason.
+"""
+
+import math
+import tomllib
+import traceback
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
+from random import Random
+
+from rehearsal import Plan, PlanError, simulate
+from tests.oracles import bounds
+from tests.oracles.product import collective_json, is_collective, load
+
+ROUNDING = 1e-9
+# Exception: workers that do not wait for each other have no common step. Their rate is
+# a mean over a few thousand steps, at whose ends exchanges are under way.
+SAMPLING = 2e-3
+FOLDED_OVERLAP = 0.02
+STAR = 0.02
+TRAINING_LAWS, COLLECTIVE_LAWS = [], []
+
+
+class Case:
+    """A generated plan and its prediction."""
+
+    def __init__(self, plan):
+        self.plan = plan
+
+    @cached_property
+    def loaded(self):
+        return load(self.plan)
+
+    @cached_property
+    def result(self):
+        return simulate(self.loaded)
+
+    @cached_property
+    def json(self):
+        if is_collective(self.plan):
+            return collective_json(self.plan)
+        return self.result.to_json()
+
+    @property
+    def time(self):
+        if is_collective(self.plan):
+            return self.json["collective_time_s"]
+        return self.result.step_time_s
+
+    @property
+    def settings(self):
+        """The plan with what its library and the defaults decide."""
+        return self.result.plan
+
+    @property
+    def is_communication_bound(self):
+        """Whether exposed communication is over half of the step."""
+        return self.json["breakdown"]["exposed_communication_s"] > self.time / 2
+
+    def changed(self, keys):
+        """The case with other keys; it raises PlanError if they are refused."""
+        plan = self.plan | keys
+        return Case({key: value for key, value in plan.items() if value is not None})
+
+
+def violations(case):
+    """Pairs of a law's name and what breaks it."""
+    try:
+        _ = case.json
+    except Exception:  # noqa: BLE001 - any failure on a valid plan is a finding
+        return [("internal_error", traceback.format_exc(limit=-3))]
+    found = []
+    for law in _laws_of(case):
+        try:
+            # A law does not apply where the plan it compares with is refused.
+            with suppress(PlanError):
+                found += [(law.__name__, text) for text in law(case)]
+        except Exception:  # noqa: BLE001 - same
+            text = f"in {law.__name__}: {traceback.format_exc(limit=-3)}"
+            found.append(("internal_error", text))
+    return found
+
+
+def _laws_of(case):
+    if is_collective(case.plan):
+        return COLLECTIVE_LAWS
+    if case.result.run is None:
+        return TRAINING_LAWS
+    # A run simulates thousands of steps, so it is compared with one other plan only.
+    comparisons = [
+        more_micro_batches,
+        star_equals_switch,
+        zero_stage_holds_less,
+        dump_and_load,
+    ]
+    comparisons.remove(Random(str(case.plan)).choice(comparisons))
+    return [each for each in TRAINING_LAWS if each not in comparisons]
+
+
+def law(*kinds):
+    def register(function):
+        for laws in kinds:
+            laws.append(function)
+        return function
+
+    return register
+
+
+def _is_below(value, bound, tolerance=ROUNDING):
+    return not value >= bound * (1 - tolerance)  # true of NaN
+
+
+def _differ(one, other, tolerance=ROUNDING):
+    return not math.isclose(one, other, rel_tol=tolerance)
+
+
+@law(TRAINING_LAWS)
+def flop_over_peak(case):
+    """A step is no shorter than its FLOP over the GPUs' peak."""
+    bound = bounds.compute_seconds(case.plan, case.settings)
+    if _is_below(case.time, bound):
+        yield f"the step takes {case.time:.6g} s, its FLOP need {bound:.6g} s"
+
+
+@law(TRAINING_LAWS, COLLECTIVE_LAWS)
+def bytes_over_line_rate(case):
+    """Nothing is faster than the bytes through a node's NICs over their line rate."""
+    if is_collective(case.plan):
+        bound = bounds.collective_seconds(case.plan)
+    else:
+        bound = bounds.network_seconds(case.plan, case.settings)
+    if _is_below(case.time, bound):
+        yield f"it takes {case.time:.6g} s, its bytes need {bound:.6g} s"
+
+
+@law(TRAINING_LAWS)
+def parts_within_step(case):
+    """No part of a step is negative or exceeds it, and the parts add up to it."""
+    answer, step = case.json, case.time
+    parts = dict(answer["breakdown"])
+    if _differ(sum(parts.values()), step, 1e-6):
+        yield f"the parts add up to {sum(parts.values()):.6g} s of {step:.6g} s"
+    shares = {name: part / step for name, part in parts.items()}
+    # Exception: utilization counts direct convolution, and Winograd needs fewer FLOP.
+    saving = bounds.WINOGRAD_SAVING if "model.name" in case.plan else 1
+    shares |= {name: answer[name] / saving for name in ("mfu", "hfu")}
+    shares["exposed messages"] = sum(m["exposed_s"] for m in answer["messages"]) / step
+    for row in answer["messages"]:
+        shares[f"{row['name']} of {row['bytes']} B alone"] = row["alone_s"] / step
+    for name in ("utilization", "waiting", "lost"):
+        shares[name] = answer.get("run", {}).get(name, 0)
+    for name, part in answer["memory"].items():
+        shares[f"memory: {name}"] = part / answer["memory_peak_bytes"]
+    for name, share in shares.items():
+        if not -1e-6 <= share <= 1 + 1e-6:
+            yield f"{name} is {share:.6g} of the whole"
+
+
+@law(TRAINING_LAWS)
+def more_micro_batches(case):
+    """More micro-batches of the same size never take less time."""
+    if "batch.micro" not in case.plan:
+        return  # the defaults may choose another size for another batch
+    mesh = case.settings.parallelism
+    count = mesh.pipeline if mesh.schedule in {"interleaved", "dualpipe"} else 1
+    samples = case.plan["batch.global"] + count * case.plan["batch.micro"] * mesh.data
+    more = case.changed({"batch.global": samples})
+    tolerance = ROUNDING if case.result.run is None else SAMPLING
+    if _is_below(more.time, case.time, tolerance):
+        yield f"{case.time:.6g} s, but {more.time:.6g} s with batch.global = {samples}"
+
+
+@law(TRAINING_LAWS)
+def shortcut_equals_full(case):
+    """Folding ranks and extrapolating micro-batches change nothing."""
+    short = case.result
+    if short.run is not None:
+        return  # `is_folded` does not reach the steps that a run is built from
+    full = simulate(case.loaded, is_folded=False)
+    if _differ(short.memory_peak_bytes, full.memory_peak_bytes):
+        yield "the peak memory is another with is_folded=False"
+    difference = abs(short.step_time_s - full.step_time_s)
+    if ROUNDING * case.time < difference <= FOLDED_OVERLAP * case.time:
+        # Exception: overlapped messages slow kernels, and a folded pass knows the share
+        # of its kernels but not their positions. Without that slowdown it is exact.
+        profile = replace(short.job.profile, overlap_slowdown=0.0)
+        short = simulate(case.loaded, profile=profile)
+        full = simulate(case.loaded, profile=profile, is_folded=False)
+    if _differ(short.step_time_s, full.step_time_s):
+        yield f"{short.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+@law(TRAINING_LAWS, COLLECTIVE_LAWS)
+def star_equals_switch(case):
+    """A star is one switch: the same time unless messages contend for a cable."""
+    if "cluster.network.topology" in case.plan or case.plan["cluster.nodes"] == 1:
+        return
+    star = case.changed({"cluster.network.topology": "star"})
+    if is_collective(case.plan):
+        time = star.time
+    else:
+        # The analytical engine times each message alone on the cables. Contention can
+        # only add to that, and the switch has part of it: the sum over a node's NICs.
+        time = simulate(star.loaded, engine="analytical").step_time_s
+        if _is_below(time, case.time, STAR):
+            time = min(star.time, case.time)
+    if _differ(time, case.time, STAR):
+        yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
+
+
+@law(TRAINING_LAWS)
+def zero_stage_holds_less(case):
+    """A higher ZeRO stage never holds more state."""
+    stage = case.settings.parallelism.zero
+    if "batch.micro" not in case.plan:
+        return
+    other = stage - 1 if stage else 1
+    keys = dict.fromkeys(
+        f"parallelism.{name}"
+        for name in (
+            "prefetch",
+            "reshard",
+            "gather",
+            "reduce_each",
+            "overlap_gather",
+            "sum_whole",
+        )
+    )
+    if not other:
+        keys["parallelism.shard"] = None
+    changed = case.changed(keys | {"parallelism.zero": other})
+    # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient copy,
+    # which its plain optimizer does not make. Then only persistent state compares.
+    copies = {each.settings.training.gradient_copies for each in (case, changed)}
+    held = {
+        number: memory.states
+        if len(copies) == 1
+        else memory.weights + memory.gradients + memory.optimizer
+        for number, memory in (
+            (stage, case.result.memory),
+            (other, changed.result.memory),
+        )
+    }
+    low, high = sorted(held)
+    if _is_below(held[low], held[high]):
+        yield f"ZeRO-{high} holds {held[high]:.6g} B, ZeRO-{low} {held[low]:.6g} B"
+
+
+@law(TRAINING_LAWS)
+def dump_and_load(case):
+    """A plan that is dumped and loaded is the same plan, with the same answer."""
+    again = Plan.from_mapping(tomllib.loads(case.loaded.dump()))
+    if again != case.loaded:
+        yield "the loaded dump is another plan"
+    result = simulate(again)
+    for name in ("step_time_s", "memory_peak_bytes"):
+        before, after = getattr(case.result, name), getattr(result, name)
+        if before != after:
+            yield f"{name} is {before:.6g}, but {after:.6g} after dump and load"
