@@ -283,10 +283,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return run_program(_fit, arguments)
 
 
-@click.command("fitting.kernels")
-@click.argument(
-    "name", type=click.Choice(sorted(path.stem for path in FOLDER.glob("*.toml")))
-)
+_NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
+
+
+@click.command("fitting.kernels", epilog="\b\nNAME:\n  " + "\n  ".join(_NAMES))
+@click.argument("name", metavar="NAME", type=click.Choice(_NAMES))
 def _fit(name: str) -> None:
     """Run a declared kernel fit, and print its constants and errors."""
     problem = read_kernels(name)

@@ -185,12 +185,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return run_program(_fit, arguments)
 
 
-@click.command("fitting.links")
+_NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
+
+
+@click.command("fitting.links", epilog="\b\nNAME:\n  " + "\n  ".join(_NAMES))
 @click.argument(
     "names",
+    metavar="NAME...",
     nargs=-1,
     required=True,
-    type=click.Choice(sorted(path.stem for path in FOLDER.glob("*.toml"))),
+    type=click.Choice(_NAMES),
 )
 def _fit(names: Sequence[str]) -> None:
     """Run declared link fits, and write their profiles."""
