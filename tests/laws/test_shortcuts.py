@@ -8,6 +8,7 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.batch import Splits, predict_batch
 from rehearsal.simulator.prediction.results.messages import rounds_messages
 from rehearsal.simulator.prediction.results.of_step import simulate_job
 from rehearsal.simulator.prediction.step.job import prepare
@@ -127,3 +128,37 @@ def test_the_shortcut_equals_the_full_simulation(seed):
     # test_folding.py bounds that.
     if plan.parallelism.tensor == 1:
         assert_same(simulate(plan), simulate(plan, is_folded=False))
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_the_shortcut_is_exact_where_a_stream_just_keeps_up(engine):
+    """Bisect the NIC's bandwidth toward the point where the backlog starts to grow."""
+    slow, fast, taken = 1e10, 2e11, set()
+    for _ in range(8):
+        middle = (slow * fast) ** 0.5
+        plan = hsdp(8).replace({"cluster.network.bandwidth": f"{middle} B/s"})
+        result = simulate(plan, engine=engine)
+        assert_same(result, simulate_job(prepare(plan), engine, 0))
+        is_shortcut = result.rounds.rest > 0
+        slow, fast = (slow, middle) if is_shortcut else (middle, fast)
+        taken.add(is_shortcut)
+    assert taken == {True, False}
+
+
+@pytest.mark.parametrize("zero", [2, 3])
+@pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.parametrize("microbatches", [1, 32])
+def test_closed_forms_count_every_reduction_of_a_pipeline(zero, overlap, microbatches):
+    sizes = {"layers": 8, "hidden": 2048, "length": 512, "per_node": 1}
+    tables = table(
+        pipeline=2, data=4, microbatches=microbatches, overlap=overlap, **sizes
+    )
+    tables["parallelism"] |= {"zero": zero, "reduce_each": True}
+    tables["cluster"]["network"]["link"] = "ethernet-10"
+    plan = Plan.from_mapping(tables)
+    degrees = {"tensor": 1, "pipeline": 2, "data": 4, "micro": 1, "chunks": 1}
+    splits = Splits.of({name: [value] for name, value in degrees.items()})
+    (estimate,) = predict_batch(plan, splits).step_time
+    # Closed forms are estimates, and their worst part is the fill of the pipeline.
+    error = 0.2 if microbatches == 1 else 0.05
+    assert estimate == pytest.approx(simulate(plan).step_time_s, rel=error)

@@ -50,7 +50,9 @@ def _sums_time(context: Context, parameters: Count) -> Seconds:
         exposed = context.sum_time(parameters, context.experts)
     else:
         exposed = _exposed_time(context, parameters)
-    return where(context.is_reduced_each, 0.0, exposed)
+    # Without a pipeline, `longer_microbatch` counts the reduction of every micro-batch.
+    is_counted = context.is_reduced_each * (context.splits.pipeline == 1)
+    return where(is_counted, 0.0, exposed)
 
 
 def _exposed_time(context: Context, parameters: Count) -> Seconds:

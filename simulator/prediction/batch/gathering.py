@@ -85,20 +85,25 @@ def longer_microbatch(context: Context) -> Seconds:
 
 
 def longer_rounds(context: Context) -> Seconds:
-    """What a pipeline takes longer that reduces gradients after each round of chunks.
+    """Time that a pipeline's gradient reductions add, except for the last one.
 
-    ZeRO-2 does so before a rank goes back through another of its chunks.
+    Gradients are reduced after every micro-batch with `reduce_each`. By default ZeRO-2
+    reduces them before a rank runs the backward of another of its chunks.
     """
-    splits = context.splits
-    if context.zero != 2 or context.plan.parallelism.reduce_each is not None:
+    splits, each = context.splits, context.plan.parallelism.reduce_each
+    if context.zero > 1 and each:
+        size, rounds = 1.0, context.microbatches - 1
+    elif context.zero == 2 and each is None:
+        size = splits.pipeline
+        rounds = where(splits.chunks > 1, context.microbatches / size - 1, 0.0)
+    else:
         return 0.0
-    rounds = where(splits.chunks > 1, context.microbatches / splits.pipeline - 1, 0.0)
     parameters, _ = context.parameters()
     whole = context.sum_time(parameters, context.experts)
     if context.plan.synchronization.overlap:
         block = context.layers.block
         passes = _busy(block.forward) + _busy(block.backward)
-        round_time = splits.pipeline * context.blocks * passes
+        round_time = size * context.blocks * passes
         whole = context.beside(round_time, whole) - round_time
     return rounds * whole
 
