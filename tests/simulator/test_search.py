@@ -217,3 +217,16 @@ def test_numbers_of_nodes_are_checked(simulate):
     code, _, err = simulate("search", "plans/llama3-8b-8gpu.toml", "--nodes", "4,x")
     assert code == 2
     assert "write 4,8,16" in err
+
+
+def test_a_plan_on_one_gpu_is_searched():
+    given = Plan.from_mapping(
+        {
+            "model": {"name": "gpt2"},
+            "batch": {"global": 4, "micro": 1},
+            "cluster": {"device": "a100-sxm4-80gb"},
+        }
+    )
+    best = search(given, fresh=True).best
+    assert best.world_size == 1
+    assert predict(best).step_time_s < predict(given).step_time_s

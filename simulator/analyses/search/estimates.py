@@ -66,7 +66,8 @@ def estimates(
         except ValueError:  # blocks are unlike
             return _ideal(plan, ways, len(recompute))
         for zero in ZERO_STAGES:
-            own = context.dividing(zero)
+            # One GPU has nothing to shard, at any stage.
+            own = context.dividing(zero if covered.parallelism.replicas > 1 else 0)
             time[zero, places] = step_time(own)
             memory[zero, places] = peak_memory(own)
     return Estimates(time, memory)
