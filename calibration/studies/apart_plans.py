@@ -34,7 +34,6 @@ from rehearsal.calibration.torch_engine.running import Options, as_run, run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
-from rehearsal.simulator.prediction.runs.exchanged import left_to_chance, period_of
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 NAME = "emulated-apart-plans"
@@ -110,10 +109,10 @@ def measured(row: Row, repeats: Count) -> Row:
     steps = _LONG / row.predicted
     if keys.portions:
         steps *= workers / keys.portions
-    steps = max(round(steps), int(repeats) * period_of(keys))
+    steps = max(round(steps), int(repeats) * keys.cycle_steps)
     options = Options(network="emulated", compute="timed", steps=steps, warm_up=2)
     found = run(plan, options)
-    chance = left_to_chance(keys)
+    chance = keys.spec.variable_messages(keys)
     sent = [_said(each) for each in found.ledger if each.op not in chance]
     time = workers / sum(found.rates) / (1 - found.lost)
     figures = {"sent": sent, "load": round(load, 2)}

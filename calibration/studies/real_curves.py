@@ -31,8 +31,6 @@ from rehearsal.simulator.analyses.learning.problems.digits import read_digits
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
 from rehearsal.simulator.planning.node_devices import EVEN
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
-from rehearsal.simulator.prediction.runs.exchanged import asks_servers, period_of
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.units import Count, Seconds
@@ -99,7 +97,7 @@ def real_curve(  # noqa: PLR0913, PLR0917 - a run, and what it is of
         steps: of each worker, or batches of all where they take portions [1].
         world: that runs it.
     """
-    is_apart, count = plan.synchronization.scheme in RELAXED, int(steps)
+    is_apart, count = plan.synchronization.spec.is_relaxed, int(steps)
     parts = plan.synchronization.portions or plan.world_size
     each = [batches.of(k % parts, k // parts) for k in range((count + 1) * parts)]
     task = assign(
@@ -108,7 +106,7 @@ def real_curve(  # noqa: PLR0913, PLR0917 - a run, and what it is of
         samples=Digits(np.concatenate(each)),
         pace=step_paces(plan, seed, 2 * steps, has_messages=is_apart),
     )
-    periods = -(-count // period_of(plan.synchronization))
+    periods = -(-count // plan.synchronization.cycle_steps)
     work = _apart if is_apart else _in_step
     found = world.run(partial(_noted, work, task, plan, periods))
     return list(_points(plan, problem, found))
@@ -181,7 +179,7 @@ def _points(
     begin = min(moments[0].time for moments in workers)
     yield Point(0.0, problem.loss(problem.start))
     keys = plan.synchronization
-    if asks_servers(keys) or keys.scheme == "hogwild":
+    if keys.has_central_servers or keys.spec.shares_memory:
         common = servers or [moments[1:] for moments in workers]
         merged = [moment for moments in common for moment in moments]
         for moment in sorted(merged, key=lambda moment: moment.time):

@@ -13,9 +13,7 @@ from rehearsal.calibration.torch_engine.apart.plans import devices_each
 from rehearsal.calibration.torch_engine.processes.failures import Death
 from rehearsal.calibration.torch_engine.task import Report, Spans, ledger_of
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
-from rehearsal.simulator.prediction.runs.exchanged import period_of
 from rehearsal.topologies.units import Bytes, Count, Flop, PerSecond, Ratio, Seconds
 
 
@@ -144,7 +142,7 @@ def measured_of(
     reports = [each for each in answers if not isinstance(each, Death)]
     left = plan.world_size - len(deaths)
     devices = reports[:left]
-    is_apart = plan.synchronization.scheme in RELAXED
+    is_apart = plan.synchronization.spec.is_relaxed
     staleness = next((each.staleness for each in reports if each.staleness), {})
     dropped = max(report.dropped for report in reports)
     lost = dropped / (dropped + sum(staleness.values())) if dropped else 0.0
@@ -169,7 +167,7 @@ def measured_of(
         parts=_parts([report.spans for report in devices], median(times)),
         losses=losses,
         spans=tuple(report.spans for report in devices),
-        period=period_of(plan.synchronization),
+        period=plan.synchronization.cycle_steps,
         deaths=deaths,
         rates=_rates([own.times for own in devices[:: devices_each(plan)]])
         if is_apart

@@ -21,7 +21,7 @@ from rehearsal.simulator.planning.layer_settings import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import ParallelismSection
-from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS, RELAXED
+from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 
 _BEYOND = "is simulated, but not run yet"
@@ -51,8 +51,8 @@ def refuse(plan: Plan, *, is_timed: bool = False) -> None:
 
 
 def _faults(plan: Plan) -> Iterator[Fault]:
-    mesh, scheme = plan.parallelism, plan.synchronization.scheme
-    if scheme in RELAXED:
+    mesh = plan.parallelism
+    if plan.synchronization.spec.is_relaxed:
         yield from apart_faults(plan)
     yield from _server_faults(plan)
     if plan.synchronization.compression is not None:

@@ -39,9 +39,7 @@ from rehearsal.calibration.torch_engine.processes.world import Limits, World
 from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.calibration.torch_engine.task import Device, Report, assign, num_steps
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
-from rehearsal.simulator.prediction.runs.exchanged import asks_servers, period_of
 from rehearsal.simulator.prediction.step.job import Job, prepare
 from rehearsal.simulator.pricing.servers import server_nodes
 from rehearsal.topologies.units import Seconds
@@ -101,7 +99,7 @@ def run(plan: Plan, options: Options = Options()) -> Measured:
     """
     require_torch()
     _refuse_files(plan, options)
-    is_apart = plan.synchronization.scheme in RELAXED
+    is_apart = plan.synchronization.spec.is_relaxed
     is_timed = options.compute == "timed"
     if is_timed and not is_apart:
         return _timed(with_micro_batches(plan), options)
@@ -117,7 +115,7 @@ def run(plan: Plan, options: Options = Options()) -> Measured:
     is_joining = "RANK" in os.environ and "WORLD_SIZE" in os.environ
     if not is_joining:
         _refuse_many(plan, options)
-    period = period_of(plan.synchronization)  # steps that are run and timed as one
+    period = plan.synchronization.cycle_steps  # steps that are run and timed as one
     steps, warm_up = (-(-n // period) for n in (options.steps, options.warm_up))
     begun = load(options.resume, plan) if options.resume else None
     samples = None
@@ -162,7 +160,7 @@ def _refuse_files(plan: Plan, options: Options) -> None:
     """
     given = {"--checkpoint": options.checkpoint, "--resume": options.resume}
     for name in (name for name, path in given.items() if path is not None):
-        if plan.synchronization.scheme not in RELAXED or options.compute == "timed":
+        if not plan.synchronization.spec.is_relaxed or options.compute == "timed":
             raise UnrunnableError(
                 f"{name} is for workers that exchange parameters; choose another "
                 "synchronization.scheme, or leave it out"
@@ -218,7 +216,7 @@ def world_of(plan: Plan, options: Options) -> Iterator[World]:
     """Start the ranks of a plan where they belong."""
     limits = Limits(waiting=options.patience, silence=5 * options.patience)
     if options.network == "host":
-        what = "server on" if asks_servers(plan.synchronization) else "host of"
+        what = "server on" if plan.synchronization.has_central_servers else "host of"
         places = (*slots(plan.world_size), *host_slots(places_of(plan).hosts, what))
         kept = partial(_kept, options.checkpoint, plan)
         with World(places, limits=limits, hint=kept) as world:
@@ -236,7 +234,7 @@ def world_of(plan: Plan, options: Options) -> Iterator[World]:
         hosts = [rank // cluster.devices_per_node for rank in range(plan.world_size)]
         if beside:
             hosts += range(nodes, nodes + beside)
-        elif asks_servers(plan.synchronization):
+        elif plan.synchronization.has_central_servers:
             hosts += server_nodes(servers, nodes)
         else:
             hosts += range(servers)

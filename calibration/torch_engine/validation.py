@@ -10,9 +10,7 @@ from rehearsal.calibration.torch_engine.measurement import Measured
 from rehearsal.calibration.torch_engine.running import Options, as_run, run
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
-from rehearsal.simulator.prediction.runs.exchanged import left_to_chance
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
 
 _ROUNDING = 1e-13  # of sums in another order
@@ -94,7 +92,11 @@ class Comparison:
         if run is None:
             return {}
         keys = run.plan.synchronization
-        rows = (row for row in self.measured.ledger if row.op in left_to_chance(keys))
+        rows = (
+            row
+            for row in self.measured.ledger
+            if row.op in keys.spec.variable_messages(keys)
+        )
         steps = float(self.measured.period)
         if keys.portions:
             steps *= keys.portions / run.workers.count
@@ -135,7 +137,7 @@ def _messages(predicted: Result) -> Iterable[LedgerRow]:
     Then those of a worker's own devices are predicted for one worker and step.
     """
     run = predicted.run
-    if run is None or run.plan.synchronization.scheme not in RELAXED:
+    if run is None or not run.plan.synchronization.spec.is_relaxed:
         return predicted.ledger
     steps = run.period
     sums = {(row.op, row.axis): row for row in run.exchanged}
@@ -148,7 +150,7 @@ def _messages(predicted: Result) -> Iterable[LedgerRow]:
 
 def compare(name: str, plan: Plan, options: Options) -> Comparison:
     """Predict a plan, then run it."""
-    is_real = options.compute == "real" or plan.synchronization.scheme in RELAXED
+    is_real = options.compute == "real" or plan.synchronization.spec.is_relaxed
     predicted = simulate(
         as_run(plan) if is_real else plan, is_folded=is_real, seed=options.seed
     )

@@ -44,7 +44,6 @@ from rehearsal.simulator.planning.tables.index import (
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
 from rehearsal.simulator.planning.text.reading import TRAINING
@@ -107,7 +106,7 @@ class Plan(PlanFile):
     @property
     def is_run(self) -> bool:
         """Whether its step is that of workers that are apart, or unlike."""
-        return self.synchronization.scheme in RELAXED or self.cluster.is_uneven
+        return self.synchronization.spec.is_relaxed or self.cluster.is_uneven
 
     @property
     def world_size(self) -> int:
@@ -135,7 +134,7 @@ class Plan(PlanFile):
             and mesh.zero == 0
             and mesh.replicas > 1
             and library is None
-            and self.synchronization.scheme == "all-reduce",
+            and self.synchronization.spec.reduces_in_step,
             "parallelism.recompute": library is not None
             and mesh.recompute == "none"
             and not mesh.layers,

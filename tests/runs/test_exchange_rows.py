@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.messages import messages_text
-from rehearsal.simulator.planning.tables.value_types import Scheme
+from rehearsal.simulator.planning.tables.schemes import Scheme
 
 S = "synchronization__"
 SLOW = {"cluster__network__bandwidth": "1 Gbit/s"}

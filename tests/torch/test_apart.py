@@ -52,7 +52,6 @@ from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
-from rehearsal.simulator.prediction.runs.exchanged import period_of  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 from tests.oracles.single_process import (  # noqa: E402
     deviation,
@@ -354,7 +353,7 @@ def replayed(plan, exchange):
     networks = [network_of(plan) for _ in range(count)]
     optimizers = [make_optimizer(plan, list(net.parameters())) for net in networks]
     portions, wanted = devices * plan.num_microbatches, loss(model)
-    for step in range(PERIODS * period_of(plan.synchronization)):
+    for step in range(PERIODS * plan.synchronization.cycle_steps):
         batch = example_batch(model, plan.batch.global_, seed=step)
         inputs, targets = (values.chunk(count * portions) for values in batch)
         for worker, (network, optimizer) in enumerate(

@@ -16,7 +16,7 @@ from rehearsal.calibration.studies.real_curves import real_curve
 from rehearsal.calibration.studies.rows import Drawn
 from rehearsal.calibration.torch_engine.processes.slots import slots
 from rehearsal.calibration.torch_engine.processes.world import World
-from rehearsal.simulator.planning.tables.value_types import Scheme
+from rehearsal.simulator.planning.tables.schemes import Scheme
 
 pytestmark = pytest.mark.xdist_group("apart-studies")  # shares the predictions
 

@@ -43,7 +43,7 @@ def connect_copies(whole: Plan, groups: Groups) -> CopyLines:
     """
     keys, first = whole.synchronization, whole.world_size
     count, followers, leaders = places_of(whole).hosts, [], {}
-    copies = keys.copies if keys.scheme == "project-adam" else 1
+    copies = keys.copies if "copies" in keys.spec.keys else 1
     for leader in range(count):
         for distance in range(1, copies):
             both = first + leader, first + (leader + distance) % count

@@ -61,7 +61,7 @@ def division_of(whole: Plan, servers: int) -> Division:
         servers: in all [1].
     """
     keys, model = whole.synchronization, whole.build_model()
-    if keys.whole_variables or keys.scheme == "project-adam":
+    if keys.whole_variables or keys.spec.servers_multiply:
         pieces = pieces_of(model, servers, is_whole=keys.whole_variables)
         return Division(tuple(_runs(piece[:2] for piece in own) for own in pieces))
     count = int(model.parameters)

@@ -1,11 +1,13 @@
-"""What a worker does after a step, by its plan's scheme."""
+"""Real execution of each relaxed scheme: a worker's exchange, and its servers' rule."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 from torch import nn
 
+from rehearsal.calibration.torch_engine.apart import rules
 from rehearsal.calibration.torch_engine.apart.beside import Beside
 from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.exchange import Exchange
@@ -23,13 +25,94 @@ from rehearsal.calibration.torch_engine.apart.vectors import Vectors
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.schemes import Scheme
+
+_Parameters = Sequence[nn.Parameter]
+_AmongWorkers = Callable[[SynchronizationSection, _Parameters, Groups, int], Exchange]
+
+
+class WithServers(NamedTuple):
+    """Both sides of a scheme with servers.
+
+    Fields:
+        exchange: of a worker, from the plan of all, its model and its client.
+        rule: of a server, from the keys and the number of workers.
+    """
+
+    exchange: Callable[[Plan, nn.Module, Client], Exchange]
+    rule: Callable[[SynchronizationSection, int], rules.Rule]
+
+
+def _nothing(*_: object) -> Exchange:
+    return lambda _: None
+
+
+def _gossip(
+    keys: SynchronizationSection, parameters: _Parameters, groups: Groups, seed: int
+) -> Exchange:
+    if keys.exchanges_in_background:
+        return Beside(keys, parameters, groups, seed)
+    return Gossip(keys, parameters, groups.group("data"), seed)
+
+
+def _means(
+    keys: SynchronizationSection, parameters: _Parameters, groups: Groups, seed: int
+) -> Exchange:
+    if keys.synchronous_share:
+        always = keys.model_copy(update={"period": 1, "global_period": 1})
+        each = Means(always, parameters, groups.group("data"))
+        rest = keys.model_copy(update={"synchronous_share": 0.0})
+        return PostLocal(keys, each, _means(rest, parameters, groups, seed))
+    if keys.global_period > 1 and keys.groups is not None:
+        own = groups.make_parts("data", keys.groups)
+        return GroupMeans(keys, parameters, groups.group("data"), own)
+    return Means(keys, parameters, groups.group("data"))
+
+
+def _of_parameters(
+    kind: Callable[[SynchronizationSection, _Parameters, Client], Exchange],
+) -> Callable[[Plan, nn.Module, Client], Exchange]:
+    """Adapter for an exchange that needs only keys, parameters and a client."""
+    return lambda whole, network, client: kind(
+        whole.synchronization, list(network.parameters()), client
+    )
+
+
+def _of_workers(
+    kind: Callable[[SynchronizationSection, _Parameters, Client, int], Exchange],
+) -> Callable[[Plan, nn.Module, Client], Exchange]:
+    """Adapter for an exchange that also needs the number of workers."""
+
+    def exchange(whole: Plan, network: nn.Module, client: Client) -> Exchange:
+        workers = whole.world_size // devices_each(whole)
+        return kind(whole.synchronization, list(network.parameters()), client, workers)
+
+    return exchange
+
+
+AMONG_WORKERS: Mapping[Scheme, _AmongWorkers] = {
+    "elastic-averaging": AmongNeighbors,
+    "local-sgd": _means,
+    "diloco": _means,
+    "gossip": _gossip,
+    "hogwild": _nothing,
+}
+WITH_SERVERS: Mapping[Scheme, WithServers] = {
+    "asynchronous": WithServers(_of_parameters(Downpour), rules.counting),
+    "downpour": WithServers(_of_parameters(Downpour), rules.counting),
+    "sandblaster": WithServers(_of_parameters(Downpour), rules.batches),
+    "stale-synchronous": WithServers(_of_workers(StaleSynchronous), rules.bounded),
+    "backup-workers": WithServers(_of_parameters(Downpour), rules.fastest),
+    "elastic-averaging": WithServers(_of_workers(ElasticAveraging), rules.counting),
+    "asynchronous-diloco": WithServers(
+        _of_parameters(AsynchronousDiloco), rules.quorum
+    ),
+    "project-adam": WithServers(Vectors, rules.counting),
+}
 
 
 def exchange_of(
-    keys: SynchronizationSection,
-    parameters: Sequence[nn.Parameter],
-    groups: Groups,
-    seed: int,
+    keys: SynchronizationSection, parameters: _Parameters, groups: Groups, seed: int
 ) -> Exchange:
     """Exchange of a worker with others, without servers.
 
@@ -39,23 +122,9 @@ def exchange_of(
         groups: of all workers.
         seed: of what is random.
     """
-    if keys.scheme == "hogwild" or 1 in {keys.workers, groups.size("data")}:
-        return lambda _: None  # nothing to send, or nobody else
-    if keys.scheme == "elastic-averaging":
-        return AmongNeighbors(keys, parameters, groups, seed)
-    if keys.exchange == "ad-psgd":
-        return Beside(keys, parameters, groups, seed)
-    if keys.scheme == "gossip":
-        return Gossip(keys, parameters, groups.group("data"), seed)
-    if keys.synchronous_share:
-        always = keys.model_copy(update={"period": 1, "global_period": 1})
-        each = Means(always, parameters, groups.group("data"))
-        rest = keys.model_copy(update={"synchronous_share": 0.0})
-        return PostLocal(keys, each, exchange_of(rest, parameters, groups, seed))
-    if keys.global_period > 1 and keys.groups is not None:
-        own = groups.make_parts("data", keys.groups)
-        return GroupMeans(keys, parameters, groups.group("data"), own)
-    return Means(keys, parameters, groups.group("data"))
+    if 1 in {keys.workers, groups.size("data")}:
+        return _nothing()
+    return AMONG_WORKERS[keys.scheme](keys, parameters, groups, seed)
 
 
 def served_exchange_of(whole: Plan, network: nn.Module, client: Client) -> Exchange:
@@ -66,16 +135,4 @@ def served_exchange_of(whole: Plan, network: nn.Module, client: Client) -> Excha
         network: of this one.
         client: of the servers.
     """
-    keys, parameters = whole.synchronization, list(network.parameters())
-    workers = whole.world_size // devices_each(whole)
-    match keys.scheme:
-        case "project-adam":
-            return Vectors(whole, network, client)
-        case "elastic-averaging":
-            return ElasticAveraging(keys, parameters, client, workers)
-        case "stale-synchronous":
-            return StaleSynchronous(keys, parameters, client, workers)
-        case "asynchronous-diloco":
-            return AsynchronousDiloco(keys, parameters, client)
-        case _:
-            return Downpour(keys, parameters, client)
+    return WITH_SERVERS[whole.synchronization.scheme].exchange(whole, network, client)

@@ -20,18 +20,25 @@ from torch import nn
 from rehearsal.calibration.torch_engine.apart.exchange import Exchange, read, write
 from rehearsal.calibration.torch_engine.apart.states import Moved
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
-from rehearsal.simulator.planning.tables.value_types import Scheme
-from rehearsal.simulator.prediction.runs.exchanged import in_step, period_of
+from rehearsal.simulator.planning.tables.schemes import (
+    OUTER_MOMENTUM,
+    OUTER_RATE,
+    synchronous_periods,
+)
 
 _KEPT = 0.5  # of what a worker has learnt while a mean was on its way
 _PAYLOADS = {"fp32": torch.float32, "fp16": torch.float16, "bf16": torch.bfloat16}
 
 
-def outer_step(scheme: Scheme, common: nn.Parameter) -> torch.optim.Optimizer:
+def outer_step(
+    keys: SynchronizationSection, common: nn.Parameter
+) -> torch.optim.Optimizer:
     """Optimizer that moves common parameters along the mean change of workers."""
-    if scheme == "local-sgd":
+    if not keys.spec.has_outer_step:
         return torch.optim.SGD([common], lr=1.0)
-    return torch.optim.SGD([common], lr=0.7, momentum=0.9, nesterov=True)
+    return torch.optim.SGD(
+        [common], lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True
+    )
 
 
 class Fragment(NamedTuple):
@@ -65,8 +72,8 @@ class PostLocal:
             each: takes a mean in every step.
             later: takes them as the plan says.
         """
-        self._steps = period_of(keys)
-        self._early = self._steps * in_step(keys)
+        self._steps = keys.cycle_steps
+        self._early = self._steps * synchronous_periods(keys)
         self._each, self._later = each, later
 
     def __call__(self, steps: int) -> None:
@@ -128,7 +135,7 @@ class Means:
         self._fragments = []
         for number, numbers in enumerate(read(parameters).tensor_split(count)):
             common = nn.Parameter(numbers.clone())
-            outer = outer_step(keys.scheme, common)
+            outer = outer_step(keys, common)
             due = max(keys.period * (number + 1) // count, 1)
             taken = (due + keys.overlap_steps - 1) % keys.period + 1
             self._fragments.append(Fragment(due, taken, common, outer))

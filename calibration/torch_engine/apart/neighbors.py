@@ -16,10 +16,10 @@ from torch import nn
 
 from rehearsal.calibration.torch_engine.apart.exchange import read, write
 from rehearsal.calibration.torch_engine.apart.lines import Line, make_line
-from rehearsal.calibration.torch_engine.apart.served import ELASTICITY
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.calibration.torch_engine.processes.failures import is_lost
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
+from rehearsal.simulator.planning.tables.schemes import ELASTICITY
 from rehearsal.simulator.prediction.runs.neighbors import linked, neighbors_of
 
 

@@ -8,13 +8,11 @@ from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.node_devices import EVEN
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import threads_on, workers_on
-from rehearsal.simulator.prediction.runs.exchanged import asks_servers
 from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
 _BEYOND = "is simulated, but not run yet"
 _WIDE = ("fp32", "fp16", "bf16")  # payloads that gloo and NCCL add up
-_OF_ONE = {"sandblaster", "project-adam", "gossip"}  # device a worker
 _UNBALANCED = ("wheel", "random")  # some workers send more often than others
 
 
@@ -30,7 +28,7 @@ def own_plan(whole: Plan) -> Plan:
 def as_processes(whole: Plan) -> Plan:
     """A plan whose threads, if it has such, are devices with one core each."""
     keys, cluster = whole.synchronization, whole.build_cluster()
-    if keys.scheme != "hogwild" and not keys.threads:
+    if not keys.has_threads:
         return whole
     workers = {"synchronization.workers": keys.workers or whole.parallelism.data}
     return whole.replace(
@@ -56,7 +54,7 @@ def spared(whole: Plan) -> range:
     Those with several devices end with any of these, and so does the run.
     """
     keys = whole.synchronization
-    is_free = asks_servers(keys) or keys.exchange == "ad-psgd"
+    is_free = keys.has_central_servers or keys.exchanges_in_background
     is_free = is_free and devices_each(whole) == 1
     return range(whole.world_size if is_free else 0)
 
@@ -66,14 +64,14 @@ def apart_faults(whole: Plan) -> Iterator[Fault]:
     keys = whole.synchronization
     yield from _device_faults(whole)
     servers = keys.servers or whole.cluster.nodes
-    if whole.training.optimizer == "lbfgs" and asks_servers(keys) and servers > 1:
+    if whole.training.optimizer == "lbfgs" and keys.has_central_servers and servers > 1:
         problem = f"products of gradients that {servers} servers divide: that {_BEYOND}"
         remedy = "write 1, or choose another optimizer"
         involved = ("training.optimizer",)
         yield Fault("synchronization.servers", problem, remedy, involves=involved)
     if keys.by_layer:
         yield from _layer_faults(whole)
-    if keys.scheme == "project-adam":
+    if keys.spec.servers_multiply:
         yield from _vector_faults(whole)
     if keys.payload is not None and keys.payload not in _WIDE:
         problem = f"{keys.payload}: sums of that {_BEYOND}"
@@ -99,7 +97,7 @@ def _device_faults(whole: Plan) -> Iterator[Fault]:
         yield Fault(
             key, problem, "give each device the whole network, or each worker one"
         )
-    elif keys.scheme in _OF_ONE or not is_central:
+    elif not keys.spec.runs_multi_device or not is_central:
         problem = f"workers of {devices} devices under {keys.scheme}: that {_BEYOND}"
         yield Fault(key, problem, "give each worker one device")
 

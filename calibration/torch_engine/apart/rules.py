@@ -177,21 +177,26 @@ class Batches(Rule):
         return self._updates >= updates
 
 
-def rule_of(keys: SynchronizationSection, workers: int) -> Rule:
-    """Rule of a plan's scheme.
+def counting(keys: SynchronizationSection, workers: int) -> Rule:
+    """An update after every so many pushes."""
+    return Rule(workers, keys.spec.pushes_per_update(keys, workers))
 
-    Args:
-        keys: of the plan.
-        workers: in all [1].
-    """
-    match keys.scheme:
-        case "stale-synchronous":
-            return Bounded(workers)
-        case "backup-workers":
-            return Quorum(workers, workers - keys.backups, drops=True)
-        case "asynchronous-diloco":
-            return Quorum(workers, keys.quorum, grace=keys.grace)
-        case "sandblaster":
-            return Batches(workers, keys.portions or workers)
-        case _:
-            return Rule(workers, max(workers // (keys.softsync or workers), 1))
+
+def bounded(_: SynchronizationSection, workers: int) -> Rule:
+    """An update after every push, and a count of each worker's steps."""
+    return Bounded(workers)
+
+
+def fastest(keys: SynchronizationSection, workers: int) -> Rule:
+    """An update with the first pushes; later ones are dropped."""
+    return Quorum(workers, keys.spec.pushes_per_update(keys, workers), drops=True)
+
+
+def quorum(keys: SynchronizationSection, workers: int) -> Rule:
+    """An update with a quorum, and all that come within the grace period."""
+    return Quorum(workers, keys.quorum, grace=keys.grace)
+
+
+def batches(keys: SynchronizationSection, workers: int) -> Rule:
+    """An update with all portions of a batch."""
+    return Batches(workers, keys.spec.pushes_per_update(keys, workers))

@@ -13,8 +13,7 @@ from torch import nn
 from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.exchange import read, write
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
-
-ELASTICITY = 0.9  # by which the centre is drawn to all workers together
+from rehearsal.simulator.planning.tables.schemes import ELASTICITY
 
 
 class Downpour:

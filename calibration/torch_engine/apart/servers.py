@@ -21,6 +21,7 @@ from rehearsal.calibration.modules import build
 from rehearsal.calibration.torch_engine.apart.coordinator import Coordinator
 from rehearsal.calibration.torch_engine.apart.copies import Copies, CopyLines
 from rehearsal.calibration.torch_engine.apart.exchange import begin_with, read
+from rehearsal.calibration.torch_engine.apart.exchanges import WITH_SERVERS
 from rehearsal.calibration.torch_engine.apart.lines import (
     ANSWER,
     END,
@@ -38,7 +39,6 @@ from rehearsal.calibration.torch_engine.apart.pieces import (
     pieces_of,
     pushed_size,
 )
-from rehearsal.calibration.torch_engine.apart.rules import rule_of
 from rehearsal.calibration.torch_engine.apart.states import (
     part_of,
     read_states,
@@ -78,13 +78,12 @@ class Server:
         numbers = lines.division.parts(read(list(network.parameters())))
         self._part = nn.Parameter(numbers[lines.part].clone())
         self._lines, keys = lines, whole.synchronization
-        self._is_centre = keys.scheme == "elastic-averaging"
-        is_bounded = keys.scheme == "stale-synchronous"
-        self._is_in_step = is_bounded and not keys.bound
-        self._weight = 1 / len(lines.own) if is_bounded else 1.0  # of an update
-        self._is_outer = keys.scheme == "asynchronous-diloco"
+        self._is_centre = "centre" in keys.spec.keys
+        self._is_in_step = "bound" in keys.spec.keys and not keys.bound
+        self._weight = 1 / len(lines.own) if keys.spec.averages_updates else 1.0
+        self._is_outer = keys.spec.has_outer_step
         self._optimizer = (
-            outer_step(keys.scheme, self._part)
+            outer_step(keys, self._part)
             if self._is_outer
             else make_optimizer(whole, [self._part])
         )
@@ -93,9 +92,9 @@ class Server:
             states = task.begun.states.get(optimizer_name(whole), {})
             write_states(self._moved, part_of(states, lines.division, lines.part))
         self._sum, self._added = torch.zeros_like(self._part), 0
-        self._rule = rule_of(keys, len(lines.own))
+        self._rule = WITH_SERVERS[keys.scheme].rule(keys, len(lines.own))
         self._size, self._formed = self._part.numel(), _as_it_is
-        if keys.scheme == "project-adam":
+        if keys.spec.servers_multiply:
             model, count = whole.build_model(), len(lines.division.held)
             pieces = pieces_of(model, count, is_whole=keys.whole_variables)[lines.part]
             samples = keys.n_push * whole.batch.global_ // len(lines.own)
@@ -259,7 +258,7 @@ class Server:
 
 def optimizer_name(whole: Plan) -> str:
     """What files call the optimizer of a plan's servers."""
-    if whole.synchronization.scheme == "asynchronous-diloco":
+    if whole.synchronization.spec.has_outer_step:
         return "outer"
     return whole.training.optimizer
 

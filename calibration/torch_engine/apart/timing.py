@@ -12,15 +12,11 @@ from itertools import islice
 
 from rehearsal.calibration.torch_engine.task import Assignment
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import SynchronizationSection
 from rehearsal.simulator.prediction.runs.schemes.asynchronous_diloco import own_periods
 from rehearsal.simulator.prediction.runs.simulate import setting_of
 from rehearsal.simulator.prediction.runs.step_times import own_time
 from rehearsal.topologies.units import Count, Seconds
 
-_FREE = {
-    *("asynchronous", "downpour", "project-adam", "elastic-averaging", "hogwild"),
-}
 _OTHER_SEED = 1  # so that a run has not the very noise of its prediction
 
 
@@ -58,11 +54,6 @@ def unlike_periods(plan: Plan, seed: int) -> tuple[int, ...]:
     return own_periods(setting_of(plan, engine="event", seed=seed, profile=None))
 
 
-def waits_for_nobody(keys: SynchronizationSection) -> bool:
-    """Whether a worker goes on whatever others do."""
-    return keys.exchange == "ad-psgd" or keys.scheme in _FREE
-
-
 def begin_later(whole: Assignment, number: int) -> None:
     """Let workers that wait for nobody begin one after the other, as is predicted.
 
@@ -72,5 +63,6 @@ def begin_later(whole: Assignment, number: int) -> None:
         whole: task of all workers.
         number: of this one.
     """
-    if waits_for_nobody(whole.plan.synchronization):
+    keys = whole.plan.synchronization
+    if keys.spec.never_waits(keys):
         time.sleep(number * whole.pace[0][0] / len(whole.pace))

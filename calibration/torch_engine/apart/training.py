@@ -15,7 +15,6 @@ from rehearsal.calibration.torch_engine.processes.rank import Member
 from rehearsal.calibration.torch_engine.task import Assignment, Report
 from rehearsal.calibration.torch_engine.training import choose_device, measure
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.runs.exchanged import asks_servers
 
 
 def train_apart(task: Assignment, whole: Plan, member: Member) -> Report:
@@ -30,7 +29,7 @@ def member_of(task: Assignment, whole: Plan, member: Member) -> Apart | Server:
     groups = Groups(whole.parallelism.degrees, member.rank, task.device)
     groups.make(("data",))
     own = _inside(task, whole, groups)
-    if not asks_servers(whole.synchronization):
+    if not whole.synchronization.has_central_servers:
         return Apart(task, whole, (groups, own), None)
     lines, others = connect(whole, groups), connect_copies(whole, groups)
     words = make_words(whole, groups) if devices_each(whole) > 1 else None
@@ -40,7 +39,7 @@ def member_of(task: Assignment, whole: Plan, member: Member) -> Apart | Server:
     if words is not None:
         numbers = own.group("data") if own.has("data") else words
         client = Together(lines, numbers, words)
-    kind = Replica if whole.synchronization.scheme == "sandblaster" else Apart
+    kind = Replica if "portions" in whole.synchronization.spec.keys else Apart
     return kind(task, whole, (groups, own), client, words)
 
 

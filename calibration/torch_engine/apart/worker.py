@@ -44,7 +44,6 @@ from rehearsal.calibration.torch_engine.timed.clock import sleep_until
 from rehearsal.calibration.torch_engine.trained_parameters import trained_parameters
 from rehearsal.calibration.torch_engine.training import Trainer
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.runs.exchanged import period_of
 from rehearsal.topologies.units import Seconds
 
 _PERIOD, _DYNAMIC = "synchronization.period", "synchronization.dynamic_steps"
@@ -90,7 +89,7 @@ class Apart(Trainer):
             begin_with(task.begun, self.parameters)
         self.first = self.done = task.begun.steps if task.begun is not None else 0
         self._all, self.whole = groups, replace(task, plan=whole)
-        self._period = period_of(whole.synchronization)
+        self._period = whole.synchronization.cycle_steps
         self.client = client
         self._ready = 0.0
         assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
@@ -237,7 +236,7 @@ class Apart(Trainer):
         Those of a worker with servers go as far together as it would go in a step.
         """
         keys = self.whole.plan.synchronization
-        if keys.scheme != "hogwild" and not keys.threads:
+        if not keys.has_threads:
             return None
         assert isinstance(self.optimizer, torch.optim.Optimizer), "nothing is divided"
         for settings in self.optimizer.param_groups:

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.runs.exchanged import asks_servers
 
 
 class Places(NamedTuple):
@@ -49,7 +48,7 @@ def places_of(plan: Plan) -> Places:
     sync, cluster = plan.synchronization, plan.build_cluster()
     nodes, devices = cluster.num_nodes, cluster.devices_per_node
     servers = sync.servers or nodes
-    if asks_servers(sync):
+    if sync.has_central_servers:
         return Places(nodes, devices, servers, servers)
     if not is_served(plan):
         return Places(nodes, devices, 0, 0)

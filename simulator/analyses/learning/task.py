@@ -13,6 +13,11 @@ from rehearsal.simulator.analyses.learning.optimizers import (
     lbfgs,
 )
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
+from rehearsal.simulator.planning.tables.schemes import (
+    ELASTICITY,
+    OUTER_MOMENTUM,
+    OUTER_RATE,
+)
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.topologies.graphs.arrays import Floats
 
@@ -29,9 +34,9 @@ class Hyperparameters:
     """
 
     is_divided: bool = False
-    elastic: float = 0.9
-    outer_rate: float = 0.7
-    outer_momentum: float = 0.9
+    elastic: float = ELASTICITY
+    outer_rate: float = OUTER_RATE
+    outer_momentum: float = OUTER_MOMENTUM
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -8,7 +8,8 @@ from typing import Any, get_args
 
 from rehearsal.models import catalogue as networks
 from rehearsal.simulator.output.reporting.columns import aligned
-from rehearsal.simulator.planning.tables.value_types import ELSEWHERE, PLANNED, Scheme
+from rehearsal.simulator.planning.tables.schemes import Scheme
+from rehearsal.simulator.planning.tables.value_types import ELSEWHERE, PLANNED
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import profile_names
 from rehearsal.topologies.rates import describe_regions

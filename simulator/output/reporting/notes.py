@@ -15,7 +15,6 @@ from rehearsal.simulator.planning.host_memory import HOST_MEMORY
 from rehearsal.simulator.planning.libraries import library_defaults
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
-from rehearsal.simulator.planning.tables.value_types import RELAXED, SERVED
 from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.simulator.planning.workers import workers_on
 from rehearsal.simulator.prediction.unused_keys import unused_keys
@@ -191,7 +190,7 @@ def link_notes(plan: Plan) -> list[str]:
     notes = []
     link = plan.build_cluster().network
     most = link.copy_rate
-    if cluster.devices_per_node > 1 and plan.synchronization.scheme == "all-reduce":
+    if cluster.devices_per_node > 1 and plan.synchronization.spec.reduces_in_step:
         most = min(most, network.adapters_per_node * link.collective_rate)
     if whole > most:
         copied, offered = (format_quantity(r, "B/s") for r in (most, whole))
@@ -228,10 +227,10 @@ def topology_notes(plan: Plan) -> list[str]:
     if network.topology == "switch":
         return _of_switch(plan, network)
     sync = plan.synchronization
-    if sync.scheme in {*SERVED, "gossip"} or sync.groups:
+    if sync.spec.has_servers or "neighbors" in sync.spec.keys or sync.groups:
         return []  # their messages are no rings, or several
     workers = workers_on(plan.cluster, sync.workers or plan.parallelism.data)
-    if sync.scheme in RELAXED and workers.nodes > 1:
+    if sync.spec.is_relaxed and workers.nodes > 1:
         return []  # there is a ring in each worker, and several between them
     reason = _reason(plan, network)
     return [f'the topology "{network.topology}" cannot matter: {reason}'] * bool(reason)

@@ -14,7 +14,7 @@ def run_text(run: RunRecord) -> str:
     """Workers, their speed, and how stale their gradients are."""
     workers, scheme = run.workers, run.plan.synchronization.scheme
     whose = f"workers of {workers.devices} device{'s' * (workers.devices > 1)}"
-    if scheme == "hogwild":
+    if run.plan.synchronization.spec.shares_memory:
         whose = "threads"
     speeds = sorted(pace.steps for pace in run.paces)
     alone = 1 / run.step_time_s

@@ -45,7 +45,7 @@ def compression_faults(
             yield Fault(key, problem, "take it out", involves=(_KEY,))
     if method is None:
         return
-    is_summed = synchronization.scheme == "all-reduce"
+    is_summed = synchronization.spec.reduces_in_step
     if method == "power-sgd" and not is_summed:
         problem = "power-sgd sums factors twice among all, which no server does"
         yield Fault(

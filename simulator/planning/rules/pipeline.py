@@ -82,7 +82,7 @@ def neighbour_faults(
                 f" experts, got {name} = {degree}"
             )
             yield Fault(key, problem, remedy, involves=(f"parallelism.{name}",))
-    if synchronization and synchronization.scheme != "all-reduce":
+    if synchronization and not synchronization.spec.reduces_in_step:
         problem = (
             f"{parallelism.order} is for replicas that agree by all-reduce, got"
             f" {synchronization.scheme}"

@@ -13,7 +13,6 @@ from rehearsal.simulator.planning.tables.index import (
     StageTimesSection,
     SynchronizationSection,
 )
-from rehearsal.simulator.planning.tables.value_types import SERVED
 from rehearsal.topologies.catalogue import device
 
 _SCHEME = "synchronization.scheme"
@@ -29,16 +28,16 @@ def server_faults(
     stage_times: StageTimesSection | None,
 ) -> Iterator[Fault]:
     """Faults where keys do not go with parameter servers, or only with them."""
-    if synchronization.scheme not in SERVED:
+    if not synchronization.spec.has_servers:
         return
     if synchronization.server_device is not None:
         yield from _device_faults(synchronization, synchronization.server_device)
-    elif synchronization.scheme == "project-adam":
+    elif synchronization.spec.servers_multiply:
         problem = "project-adam's servers multiply matrices, and nothing says on what"
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
     if cluster:
         yield from _places(synchronization, cluster)
-    if synchronization.scheme != "parameter-server":
+    if not synchronization.spec.pushes_in_step:
         return
     problem = _PROBLEM
     mesh = parallelism
@@ -69,7 +68,7 @@ def _device_faults(
         yield Fault(_HOST, problem, remedy, involves=dedicated)
     unknown = list(name_fault(_HOST, "device", name))
     yield from unknown
-    multiplies = synchronization.scheme == "project-adam"
+    multiplies = synchronization.spec.servers_multiply
     if multiplies and not unknown and "fp32" not in device(name).peak:
         problem = f"{name} has no rate for fp32, in which servers multiply"
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
@@ -80,12 +79,12 @@ def host_faults(
 ) -> Iterator[Fault]:
     """Faults where a valid graph has no hosts for dedicated servers."""
     keys, network = synchronization, cluster.network
-    if keys.scheme not in SERVED or not keys.dedicated_servers:
+    if not keys.spec.has_servers or not keys.dedicated_servers:
         return
     is_graph = network and network.topology != "switch" and cluster.nodes > 1
     if not is_graph or keys.bandwidth is not None:
         return
-    if keys.scheme == "parameter-server" and cluster.background:
+    if keys.spec.pushes_in_step and cluster.background:
         problem = "servers on hosts of their own and cross traffic are not built"
         problem, remedy = f"{problem} together yet", "leave it out"
         yield Fault("cluster.background", problem, remedy, involves=(_SCHEME,))
@@ -107,7 +106,7 @@ def _places(
     """Faults in where servers are."""
     count = synchronization.servers
     copies, most = synchronization.copies, count or cluster.nodes
-    if synchronization.scheme == "project-adam" and copies > most:
+    if "copies" in synchronization.spec.keys and copies > most:
         text = f"{copies} copies, each on another server, but there are {most} servers"
         remedy, servers = f"at most {most}", ("synchronization.servers",)
         yield Fault("synchronization.copies", text, remedy, involves=servers)

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from rehearsal.simulator.planning.tables.network_value_types import Order, RingOrder
+from rehearsal.simulator.planning.tables.schemes import SPECS, Scheme, SchemeSpec
 from rehearsal.simulator.planning.tables.section import Degree, Section
 from rehearsal.simulator.planning.tables.value_types import (
     APART,
@@ -26,7 +27,6 @@ from rehearsal.simulator.planning.tables.value_types import (
     Payload,
     Pull,
     Quantity,
-    Scheme,
     SumPlace,
     Writes,
 )
@@ -311,3 +311,29 @@ class SynchronizationSection(Section):
         description="Order of the nodes around a ring: chosen by load, by rank, or"
         " all node numbers.",
     )
+
+    @property
+    def spec(self) -> SchemeSpec:
+        """Facts about the scheme."""
+        return SPECS[self.scheme]
+
+    @property
+    def has_central_servers(self) -> bool:
+        """Whether each worker pushes to servers and pulls, whatever others do."""
+        spec = self.spec
+        return spec.is_relaxed and spec.has_servers and self.centre == "servers"
+
+    @property
+    def exchanges_in_background(self) -> bool:
+        """Whether parameters are averaged continuously, overlapped with the steps."""
+        return self.exchange == "ad-psgd"
+
+    @property
+    def has_threads(self) -> bool:
+        """Whether cores train by themselves, and share their weights."""
+        return self.spec.shares_memory or self.threads
+
+    @property
+    def cycle_steps(self) -> int:
+        """Steps after which what a worker exchanges repeats [1]."""
+        return self.spec.period(self)

@@ -17,6 +17,7 @@ from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 from typing_extensions import override
 
+from rehearsal.simulator.planning.tables.schemes import Scheme
 from rehearsal.topologies.units import UnitError, exact_quantity, parse_quantity
 
 Precision = Literal["fp16", "bf16", "fp32", "tf32", "fp8", "fixed16", "fixed8"]
@@ -92,22 +93,6 @@ LayerSplit = Literal["samples", "neurons"]
 DenseScheme = Literal["all-at-once", "in-turn", "in-slices"]
 DenseUpdates = Literal["once", "each-portion"]
 Gather = Literal["layer", "weight"]
-Scheme = Literal[
-    "all-reduce",
-    "parameter-server",
-    "asynchronous",
-    "downpour",
-    "sandblaster",
-    "stale-synchronous",
-    "backup-workers",
-    "elastic-averaging",
-    "local-sgd",
-    "diloco",
-    "asynchronous-diloco",
-    "gossip",
-    "hogwild",
-    "project-adam",
-]
 Payload = Literal["fp32", "fp16", "bf16", "int8", "int4"]
 Compression = Literal[
     "fp16",

@@ -197,18 +197,9 @@ def num_steps(plan: Plan) -> int:
 def num_independent(plan: Plan) -> int:
     """Workers that go on while one starts again; 1 if all wait for it [1]."""
     keys = plan.synchronization
-    is_free = keys.scheme in _FREE and keys.centre == "servers"
-    if not is_free and keys.exchange != "ad-psgd":
+    if not keys.spec.survives_restart(keys):
         return 1
     return min(keys.workers or plan.parallelism.data, plan.cluster.nodes)
-
-
-_FREE = frozenset(
-    {
-        *("asynchronous", "downpour", "sandblaster", "elastic-averaging"),
-        *("asynchronous-diloco", "project-adam"),
-    }
-)
 
 
 def risk_of(plan: Plan) -> Risk:

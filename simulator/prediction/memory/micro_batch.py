@@ -30,7 +30,6 @@ from typing import Any
 from rehearsal.simulator.errors import PlanError, RehearsalError
 from rehearsal.simulator.planning.micro_batches import possible_sizes
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.prediction.memory.devices import fullest_device
 from rehearsal.simulator.prediction.memory.fit import fit
 from rehearsal.simulator.prediction.memory.peak import step_peak
@@ -120,7 +119,7 @@ def _step_time(plan: Plan) -> Seconds:
 
     That is quick to predict, and gives all topologies the same defaults.
     """
-    if plan.synchronization.scheme in RELAXED:
+    if plan.synchronization.spec.is_relaxed:
         return inf
     network = plan.cluster.network
     switch = network and network.model_copy(update={"topology": "switch"})

@@ -67,7 +67,7 @@ class Means:
             pieces: of their parameters.
         """
         size = mean_bytes(setting)
-        has_outer_step = setting.keys.scheme == "diloco"
+        has_outer_step = setting.keys.spec.has_outer_step
         self.members = sums.members
         self._sums = sums
         self._sizes = [size * piece.part for piece in pieces]

@@ -187,7 +187,7 @@ class Setting:
     @cached_property
     def error_bytes(self) -> Bytes:
         """What a device keeps of gradients that compression left out [B]."""
-        if self.keys.scheme == "all-reduce":
+        if self.keys.spec.reduces_in_step:
             return 0.0  # among the states of its step
         size = self.gradients.numbers * self.gradients.element
         return error_copies(self.keys, 1) * size * self.share

@@ -12,7 +12,6 @@ from rehearsal.simulator.planning.node_devices import (
     with_smallest_devices,
 )
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import RELAXED
 from rehearsal.simulator.planning.workers import threads_on, workers_on
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.devices import DevicePeak, fullest_device
@@ -20,7 +19,6 @@ from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.memory.parts import Peak
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
-from rehearsal.simulator.prediction.runs.exchanged import exchanged, periods_of
 from rehearsal.simulator.prediction.runs.own_steps import (
     Predictor,
     common_steps,
@@ -30,7 +28,6 @@ from rehearsal.simulator.prediction.runs.own_steps import (
 )
 from rehearsal.simulator.prediction.runs.record import RunRecord
 from rehearsal.simulator.prediction.runs.run import Run
-from rehearsal.simulator.prediction.runs.schemes.gossip import gossip_graph
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.setting import Setting
@@ -39,7 +36,7 @@ from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.simulator.prediction.step.job import plan_profile
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import Count, Seconds
+from rehearsal.topologies.units import Seconds
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.link_use import LinkUse
@@ -68,11 +65,11 @@ def setting_of(
 ) -> Setting:
     """What a plan's run begins with; see `simulate_run`."""
     scheme_type = SCHEMES[plan.synchronization.scheme]
-    is_relaxed = plan.synchronization.scheme in RELAXED
+    is_relaxed = plan.synchronization.spec.is_relaxed
     cluster = plan.build_cluster()
     count = plan.synchronization.workers or plan.parallelism.data
     workers = workers_on(plan.cluster, count if is_relaxed else plan.cluster.nodes)
-    if plan.synchronization.scheme == "hogwild":
+    if plan.synchronization.spec.shares_memory:
         workers = threads_on(cluster)
         profile = _shared_memory(profile or plan_profile(plan, cluster), cluster.device)
     predict = Predictor(engine, seed, profile, simulate_run)
@@ -95,7 +92,7 @@ def setting_of(
 
 def _mixed_worker(plan: Plan, worker: Plan) -> Plan:
     """Plan of a worker on the devices that limit its memory, with defaults resolved."""
-    if plan.synchronization.scheme not in RELAXED:
+    if not plan.synchronization.spec.is_relaxed:
         return with_micro_batches(plan)
     return with_micro_batches(with_smallest_devices(worker, plan.cluster))
 
@@ -144,10 +141,10 @@ def _result(
         staleness=tuple(worker.staleness for worker in run.workers),
         updates_per_s=(1 - lost) * steps_per_s / scheme.steps_per_update,
         lost=lost,
-        exchanged=exchanged(setting),
-        period=sum(periods_of(setting)),
-        neighbors=gossip_graph(setting) if setting.keys.scheme == "gossip" else None,
-        collisions=_collisions(setting),
+        exchanged=scheme.exchanged(),
+        period=sum(scheme.periods()),
+        neighbors=scheme.neighbors,
+        collisions=scheme.collisions,
         links=_link_use(setting, scheme, paces),
     )
     useful = (1 - record.lost) * steps_per_s
@@ -183,19 +180,11 @@ def _result(
     )
 
 
-def _collisions(setting: Setting) -> Count | None:
-    """Weights of a thread's step that others touch meanwhile, (p - 1) f² N."""
-    if setting.keys.scheme != "hogwild":
-        return None
-    others = setting.workers.count - 1
-    return others * setting.keys.support**2 * setting.parameters
-
-
 def _link_use(
     setting: Setting, scheme: Scheme, paces: Sequence[Pace]
 ) -> LinkUse | None:
     """What workers put on the links of the plan's graph, if it has one."""
-    if setting.links is None or setting.keys.scheme not in RELAXED:
+    if setting.links is None or not setting.keys.spec.is_relaxed:
         return None  # what it sums is part of a step
     from rehearsal.simulator.prediction.runs.link_use import link_use  # noqa: PLC0415 - NumPy
 

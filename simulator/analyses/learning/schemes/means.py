@@ -35,7 +35,7 @@ class Means:
         ends = [round(end * len(start)) for end in accumulate(parts, initial=0.0)]
         self._slices = [slice(*pair) for pair in pairwise(ends)]
         self._outer = start.copy()
-        self._has_outer_step = keys.scheme == "diloco"
+        self._has_outer_step = keys.spec.has_outer_step
         self._steps = [OuterStep(task.others) for _ in parts]
         self._joined: dict[_Mean, list[Floats]] = {}
         self._means: dict[_Mean, Floats] = {}

@@ -41,18 +41,24 @@ class Push(NamedTuple):
 class Served:
     """Common parameters, and what workers make of them; see `Algorithm`."""
 
-    def __init__(self, task: Task) -> None:
-        """Count the pushes of an update."""
+    def __init__(self, task: Task, *, moves: bool = False, waits: bool = True) -> None:
+        """Count the pushes of an update.
+
+        Args:
+            task: what is learnt.
+            moves: whether a worker applies its own gradients between pulls.
+            waits: whether a worker waits for its pull, else it goes on meanwhile.
+        """
         keys, count = task.setting.keys, len(task.workers)
         start = task.problem.start
         self.updates = 0
         self.shared: Floats = start.copy()
         self._task = task
         self._optimizer = task.optimizer()
-        self._needed = pushes_of_update(task)
-        self._weight = 1 / count if keys.scheme == "stale-synchronous" else 1.0
-        self._moves = keys.scheme in {"downpour", "stale-synchronous", "project-adam"}
-        self._waits = keys.scheme != "project-adam"
+        self._needed = keys.spec.pushes_per_update(keys, count)
+        self._weight = 1 / count if keys.spec.averages_updates else 1.0
+        self._moves = moves
+        self._waits = waits
         self._pulled: list[tuple[Floats, int] | None] = [None] * count
         self._models = [start] * count
         self._steps, self._read = [0] * count, [0] * count
@@ -118,15 +124,3 @@ class Served:
         change = self._optimizer(sum(totals) / self._needed)
         self.shared = self.shared - sum(factors) / self._needed * change
         self.updates += 1
-
-
-def pushes_of_update(task: Task) -> int:
-    """Pushes that servers wait for before they update [1]."""
-    keys, count = task.setting.keys, len(task.workers)
-    if keys.scheme in {"all-reduce", "parameter-server"}:
-        return count
-    if keys.scheme == "sandblaster":
-        return task.setting.steps_per_batch
-    if keys.scheme == "backup-workers":
-        return count - keys.backups
-    return max(count // keys.softsync, 1) if keys.softsync else 1

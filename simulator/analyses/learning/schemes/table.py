@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 
 from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS
 from rehearsal.simulator.analyses.learning.schemes.algorithm import Algorithm
@@ -28,9 +29,9 @@ ALGORITHMS: Mapping[str, Callable[[Task], Algorithm]] = {
     "all-reduce": Served,
     "parameter-server": Served,
     "asynchronous": Served,
-    "downpour": Served,
+    "downpour": partial(Served, moves=True),
     "sandblaster": Served,
-    "stale-synchronous": Served,
+    "stale-synchronous": partial(Served, moves=True),
     "backup-workers": Served,
     "elastic-averaging": Elastic,
     "local-sgd": Means,
@@ -38,7 +39,7 @@ ALGORITHMS: Mapping[str, Callable[[Task], Algorithm]] = {
     "asynchronous-diloco": AsynchronousDiloco,
     "gossip": gossip,
     "hogwild": Served,
-    "project-adam": Served,
+    "project-adam": partial(Served, moves=True, waits=False),
 }
 
 

@@ -14,7 +14,6 @@ al., arXiv:1511.05950, section 2 (n-softsync).
 from __future__ import annotations
 
 from functools import partial
-from math import lcm
 from typing import ClassVar
 
 from typing_extensions import override
@@ -38,17 +37,21 @@ class Asynchronous(Served):
         keys = setting.keys
         super().__init__(setting)
         self._n_push, self._n_fetch = keys.n_push, keys.n_fetch
-        updates = keys.softsync or setting.workers.count
-        self._per_update = max(setting.workers.count // updates, 1)
+        self._per_update = keys.spec.pushes_per_update(keys, setting.workers.count)
         self.steps_per_update = float(self._n_push * self._per_update)
 
     @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
-        run = Run(self._setting, lcm(self._n_push, self._n_fetch))
+        run = Run(self._setting, self._setting.keys.cycle_steps)
         servers = Servers(run.clock, self._setting, per_update=self._per_update)
         run.go(partial(self._work, run, servers), is_spread=True)
         return run
+
+    @override
+    def _pulls_and_pushes(self) -> tuple[int, int]:
+        steps = self._setting.keys.cycle_steps * self._setting.workers.count
+        return steps // self._n_fetch, steps // self._n_push
 
     def _work(self, run: Run, servers: Servers, worker: Worker) -> Process:
         read = 0

@@ -57,6 +57,11 @@ class AsynchronousDiloco(Served):
         self.steps_per_update = merges.steps / merges.version
         return run
 
+    @override
+    def periods(self) -> tuple[int, ...]:
+        """Steps of each worker in a period, fewer for slow ones if asked for [1]."""
+        return self._periods
+
     def _work(
         self, run: Run, servers: Servers, merges: Merges, worker: Worker
     ) -> Process:

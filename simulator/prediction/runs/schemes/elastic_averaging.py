@@ -13,13 +13,14 @@ Source: Zhang, Choromanska and LeCun, arXiv:1412.6651, and the authors' code.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from functools import partial
 from typing import Any, ClassVar, Protocol
 
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbors import linked
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
@@ -70,6 +71,14 @@ class ElasticAveraging(Served):
         if self._setting.keys.centre == "servers":
             return super().transfers(paces)
         return neighbor_transfers(self._setting, "pull", paces)
+
+    @override
+    def _ledger(self) -> Iterator[LedgerRow]:
+        setting = self._setting
+        if setting.keys.has_central_servers:
+            yield from super()._ledger()
+        elif pulls := sum(map(len, linked(gossip_graph(setting)))):
+            yield LedgerRow("pull", "data", pulls * setting.parameter_bytes, pulls)
 
     def _work(self, run: Run, centre: Centre, worker: Worker) -> Process:
         start, pushed = run.clock.process, run.clock.event()

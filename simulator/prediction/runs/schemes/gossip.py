@@ -17,7 +17,7 @@ between its node and its neighbours'.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, ClassVar
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, ClassVar
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbors import (
     Graph,
     gossip_rounds,
@@ -70,6 +71,7 @@ class Gossip(Scheme):
         self._kind = setting.keys.exchange
         self._is_early = setting.keys.prefetch > 0
         self._graph = gossip_graph(setting)
+        self.neighbors = self._graph
         self.steps_per_update = 1.0
         copies = 2 if self._kind == "ad-psgd" else 1  # received, and the one being sent
         self.device_bytes: Bytes = copies * setting.parameter_bytes * setting.share
@@ -92,6 +94,13 @@ class Gossip(Scheme):
     def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
         """Parameters that a worker sends to its neighbours."""
         return neighbor_transfers(self._setting, "send", paces)
+
+    @override
+    def _ledger(self) -> Iterator[LedgerRow]:
+        if len(self._graph) > 1:
+            sends = sum(map(len, gossip_rounds(self._kind, self._graph)[0]))
+            size = sends * self._setting.parameter_bytes
+            yield LedgerRow("send", "data", size, sends)
 
     def _work(
         self, run: Run, done: Steps, exchanges: Exchanges, worker: Worker

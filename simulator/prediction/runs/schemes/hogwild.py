@@ -54,6 +54,7 @@ class Hogwild(Scheme):
         self._move = self._lines * line
         self._turn = (1 + threads / 2) * line * (threads > 1)
         self.steps_per_update = 1.0
+        self.collisions = (threads - 1) * setting.keys.support**2 * setting.parameters
         own = memory.total - memory.weights - memory.optimizer - memory.overhead
         self.device_bytes: Bytes = (setting.cluster.device.num_units - 1) * own
 

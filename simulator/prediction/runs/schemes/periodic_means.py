@@ -28,8 +28,10 @@ from typing import TYPE_CHECKING, ClassVar, NamedTuple
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.planning.tables.schemes import synchronous_periods
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.all_reduce import Sums
-from rehearsal.simulator.prediction.runs.means import Exchange, Mean, Means
+from rehearsal.simulator.prediction.runs.means import Exchange, Mean, Means, mean_bytes
 from rehearsal.simulator.prediction.runs.pieces import (
     Piece,
     layer_pieces,
@@ -77,7 +79,7 @@ class PeriodicMeans(Scheme):
         steps, early = keys.period * keys.global_period, keys.synchronous_share
         means = steps * early + 1 - early  # of all workers, in as many steps
         self.steps_per_update = steps * setting.workers.count / means
-        copies = 2 if keys.scheme == "diloco" else 1  # outer ones, and their momentum
+        copies = 2 if keys.spec.has_outer_step else 1  # outer ones, and their momentum
         self.device_bytes: Bytes = (
             copies * setting.parameter_bytes * setting.share / parts
         )
@@ -103,6 +105,18 @@ class PeriodicMeans(Scheme):
         """Bytes a second on every link between the plan's nodes."""
         rates = self._rates(paces)
         return reduce(add, (rate * means.on_links() for means, rate in rates))
+
+    @override
+    def _ledger(self) -> Iterator[LedgerRow]:
+        """One all-reduce per fragment or layer, and per group."""
+        setting, keys = self._setting, self._setting.keys
+        if setting.workers.count == 1:
+            return
+        early, periods = synchronous_periods(keys).as_integer_ratio()
+        means = (keys.global_period - 1) * (keys.groups or 1) + 1
+        means = early * keys.period * keys.global_period + (periods - early) * means
+        size = means * mean_bytes(setting)
+        yield LedgerRow("all-reduce", "data", size, means * len(self._pieces))
 
     def _rates(self, paces: Sequence[Pace]) -> Iterator[tuple[Means, PerSecond]]:
         """How often a worker takes the mean of all, and that of its group."""

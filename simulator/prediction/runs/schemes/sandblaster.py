@@ -62,6 +62,10 @@ class Sandblaster(Served):
         run.go(partial(self._work, run, servers, coordinator), is_spread=False)
         return run
 
+    @override
+    def _pulls_and_pushes(self) -> tuple[int, int]:
+        return self._setting.workers.count, self._portions
+
     def _work(
         self, run: Run, servers: Servers, coordinator: Coordinator, worker: Worker
     ) -> Process:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import ClassVar
 
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.neighbors import Graph
 from rehearsal.simulator.prediction.runs.run import Run
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.transfers import Transfer
@@ -22,11 +24,14 @@ class Scheme(ABC):
         steps_per_update: steps whose gradients make one update of the parameters that
             workers share [1].
         device_bytes: that a device holds for exchanges, beside its own step's [B].
+        neighbors, collisions: see `RunRecord`.
     """
 
     has_optimizer: ClassVar[bool]
     steps_per_update: Count
     device_bytes: Bytes
+    neighbors: Graph | None = None
+    collisions: Count | None = None
 
     def __init__(self, setting: Setting) -> None:
         """Keep what the run is of."""
@@ -39,4 +44,18 @@ class Scheme(ABC):
     def transfers(self, paces: Sequence[Pace]) -> Sequence[Transfer]:
         """Messages outside the workers' own steps, at the paces of a run."""
         del paces
+        return ()
+
+    def periods(self) -> tuple[int, ...]:
+        """Steps of each worker in a period [1]."""
+        return (self._setting.keys.cycle_steps,) * self._setting.workers.count
+
+    def exchanged(self) -> tuple[LedgerRow, ...]:
+        """Messages of all workers in a period, but for those whose number varies."""
+        keys = self._setting.keys
+        variable = keys.spec.variable_messages(keys)
+        return tuple(row for row in self._ledger() if row.op not in variable)
+
+    def _ledger(self) -> Iterable[LedgerRow]:
+        """Messages of all workers in a period."""
         return ()

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 from typing_extensions import override
 
+from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.run import Run
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.servers import Push, Servers
@@ -51,3 +52,19 @@ class Served(Scheme):
                 "parameter", "pull", count, down, received_rate(paces, down), pull
             ),
         )
+
+    def _pulls_and_pushes(self) -> tuple[int, int]:
+        """Those of all workers in a period [1]."""
+        return self._setting.workers.count, self._setting.workers.count
+
+    @override
+    def _ledger(self) -> Iterator[LedgerRow]:
+        """One message per server; the replica that pulls broadcasts to the others."""
+        setting = self._setting
+        servers = setting.keys.servers or setting.plan.cluster.nodes
+        pulls, pushes = self._pulls_and_pushes()
+        pulled = pulls * setting.parameter_bytes
+        if setting.replicas > 1:
+            yield LedgerRow("broadcast", "data", pulled, pulls)
+        yield LedgerRow("pull", "data", pulled, pulls * servers)
+        yield LedgerRow("push", "data", pushes * self.push_bytes, pushes * servers)

@@ -1,4 +1,4 @@
-"""Schemes by name."""
+"""Timing model of each scheme."""
 
 from __future__ import annotations
 
