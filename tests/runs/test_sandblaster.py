@@ -2,6 +2,8 @@
 
 import pytest
 
+from rehearsal.simulator.output.reporting.run import run_text
+
 S = "synchronization__"
 FAST = {"cluster__network__bandwidth": "1 TB/s", "cluster__network__latency": "0 s"}
 SMALL = {"batch__global": 2560, "batch__micro": 16}
@@ -83,3 +85,13 @@ def test_a_dead_replica_costs_no_more_than_its_share_and_a_portion(sandblaster):
     even, without = sandblaster(**FAST), sandblaster(**FAST, **dead)
     most = 8 / 7 * even.step_time_s + 2 * even.run.step_time_s
     assert without.step_time_s < most
+
+
+def test_a_run_ends_although_some_workers_never_get_a_portion(run):
+    """The worker beside the only server does the whole batch while others pull."""
+    slow = {"cluster__network__bandwidth": "50 Mbit/s", "synchronization__servers": 1}
+    result = run("sandblaster", **slow)
+    first, *others = result.run.paces
+    assert first.steps > 0
+    assert not any(pace.steps for pace in others)
+    assert "workers without work     7" in run_text(result.run)

@@ -16,7 +16,7 @@ def run_text(run: RunRecord) -> str:
     whose = f"workers of {workers.devices} device{'s' * (workers.devices > 1)}"
     if run.plan.synchronization.spec.shares_memory:
         whose = "threads"
-    speeds = sorted(pace.steps for pace in run.paces)
+    speeds = sorted(pace.steps for pace in run.paces if pace.steps)
     alone = 1 / run.step_time_s
     lines = [
         f"  {workers.count} {whose} under {scheme}",
@@ -29,6 +29,8 @@ def run_text(run: RunRecord) -> str:
             format_quantity(1 / rate, "s") for rate in (speeds[0], speeds[-1])
         )
         lines.append(f"    a step with exchanges    {fast} … {slow}")
+    if idle := workers.count - len(speeds):
+        lines.append(f"    workers without work     {idle}")
     if run.lost:
         lines.append(f"    steps nobody used        {run.lost:.1%}")
     stale = run.all_staleness

@@ -111,9 +111,10 @@ class RunRecord:
 
     def mean_bytes(self, op: Pattern) -> Bytes:
         """What all workers send by messages of a kind while each does a step [B]."""
+        working = [pace for pace in self.paces if pace.steps]
         if op in {"pull", "broadcast"}:
-            return sum(pace.received / pace.steps for pace in self.paces)
-        return sum(pace.sent / pace.steps for pace in self.paces)
+            return sum(pace.received / pace.steps for pace in working)
+        return sum(pace.sent / pace.steps for pace in working)
 
     @property
     def all_staleness(self) -> Staleness:

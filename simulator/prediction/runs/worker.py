@@ -20,6 +20,7 @@ from rehearsal.topologies.units import (
 )
 
 _ROUNDING = 2.0**-20  # of steps
+_STARVED = 4  # periods in a row without a step, after which no warm-up is awaited
 
 
 class Mark(NamedTuple):
@@ -79,6 +80,7 @@ class Worker:
         self._moment = self._latest = 0.0
         self._computing = self._waiting = 0.0
         self._lost = 0
+        self._idle = self._lapped = 0  # periods without a step; steps at the last one
         self._until = 0.0  # when its last steps end
         self._each = 1.0  # time of one of them
         self._first: Mark | None = None
@@ -154,9 +156,11 @@ class Worker:
             self.sent,
             self.received,
         )
+        self._idle = self._idle + 1 if self.steps == self._lapped else 0
+        self._lapped = self.steps
         if self._first is not None:
             self._last = mark
-        elif self.steps >= self._warm_up:
+        elif self.steps >= self._warm_up or self._idle >= _STARVED:
             self._first = mark
 
     def pace(self) -> Pace:
