@@ -13,6 +13,7 @@ from typing import Any
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, TEXTS
+from rehearsal.simulator.planning.tables.schemes import schemes_with
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
@@ -58,7 +59,7 @@ def _section(title: str, table: str, schema: Mapping[str, Any]) -> str:
     about = schema.get("description", "")
     required = schema.get("required", ())
     rows = [
-        _row(key, value, is_required=key in required)
+        _row(table, key, value, is_required=key in required)
         for key, value in schema["properties"].items()
         if f"{table}.{key}" not in SECTIONS  # a table of its own
     ]
@@ -66,9 +67,9 @@ def _section(title: str, table: str, schema: Mapping[str, Any]) -> str:
     return "\n\n".join(paragraphs) + "\n" + "\n".join(rows) + "\n"
 
 
-def _row(key: str, value: Mapping[str, Any], *, is_required: bool) -> str:
+def _row(table: str, key: str, value: Mapping[str, Any], *, is_required: bool) -> str:
     meaning = value["description"]
-    if schemes := value.get("schemes"):
+    if table == "synchronization" and (schemes := schemes_with(key)):
         meaning += f" Only with scheme {_codes(schemes)}."
     given = value.get("default")
     default = "–" if given is None else _code(given)

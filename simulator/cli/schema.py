@@ -84,7 +84,6 @@ def _without_noise(node: dict[str, Any]) -> None:
     """Take out class names, and the null that TOML does not have."""
     if isinstance(node.get("title"), str):
         del node["title"]
-    node.pop("schemes", None)  # of the table on synchronisation
     if "default" in node and node["default"] is None:
         del node["default"]
     choices = [c for c in node.get("anyOf", []) if c != {"type": "null"}]

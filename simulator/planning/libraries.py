@@ -36,7 +36,6 @@ from typing import Any
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.building import build_model
 from rehearsal.simulator.planning.rules.sharding import has_effect
-from rehearsal.simulator.planning.rules.synchronization import schemes_with
 from rehearsal.simulator.planning.tables.index import (
     ClusterSection,
     ModelSection,
@@ -44,6 +43,7 @@ from rehearsal.simulator.planning.tables.index import (
     Section,
     TrainingSection,
 )
+from rehearsal.simulator.planning.tables.schemes import schemes_with
 from rehearsal.simulator.planning.tables.value_types import Library
 from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.topologies import catalogue

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.collectives.table import TABLE
@@ -16,20 +15,13 @@ from rehearsal.simulator.planning.tables.index import (
     StageTimesSection,
     SynchronizationSection,
 )
-from rehearsal.simulator.planning.tables.value_types import RELAXED
+from rehearsal.simulator.planning.tables.schemes import schemes_with
 
 _SCHEME = "synchronization.scheme"
 _WORKERS = "synchronization.workers"
 _SPLITS = tuple(f"parallelism.{name}" for name in ("tensor", "pipeline", "context"))
 _OF_SERVERS = ("servers", "dedicated_servers", "server_device", "whole_variables")
 _SOCKETS = ("qpi", "upi")  # links that keep the caches of processors coherent
-
-
-def schemes_with(name: str) -> tuple[str, ...] | None:
-    """Schemes that have a key of `[synchronization]`; None for all."""
-    extra: Any = SynchronizationSection.model_fields[name].json_schema_extra or {}
-    schemes: tuple[str, ...] | None = extra.get("schemes")
-    return schemes
 
 
 def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
@@ -50,7 +42,7 @@ def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
 
 def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
     """Faults in keys of what elastic averaging does not draw workers to."""
-    if synchronization.scheme != "elastic-averaging":
+    if "centre" not in synchronization.spec.keys:
         return
     names: tuple[str, ...] = ("neighbors",)
     other = "neighbors"
@@ -95,7 +87,7 @@ def worker_faults(
         stage_times: profiled times, if the plan has them.
         data: replicas [1].
     """
-    if synchronization.scheme not in RELAXED:
+    if not synchronization.spec.is_relaxed:
         return
     if stage_times:
         problem = f"{synchronization.scheme} and [stage_times] are not built together"
@@ -107,7 +99,7 @@ def worker_faults(
         remedy = f"a divisor of {data}"
         yield Fault(_WORKERS, problem, remedy, involves=("parallelism.data",))
         return
-    if _has_threads(synchronization):
+    if synchronization.has_threads:
         yield from _memory_faults(synchronization, cluster, data)
     devices, per_node = cluster.num_devices // count, cluster.devices_per_node
     yield from _place_faults(synchronization.scheme, cluster, devices)
@@ -129,7 +121,7 @@ def worker_group_faults(
         data: replicas [1].
     """
     count = synchronization.workers or data
-    if synchronization.scheme not in RELAXED or data % count:
+    if not synchronization.spec.is_relaxed or data % count:
         return
     replicas = data * parallelism.context
     ranks = replicas // count
@@ -166,7 +158,7 @@ def portion_faults(
         data: replicas [1].
     """
     count = synchronization.workers or data
-    if _has_threads(synchronization) and _has_one_memory(
+    if synchronization.has_threads and _has_one_memory(
         cluster, _sharing(synchronization, cluster, count)
     ):
         threads = cluster.num_devices * build_cluster(cluster).device.num_units
@@ -226,16 +218,11 @@ def _place_faults(
         yield Fault(key, problem, "leave it out")
 
 
-def _has_threads(synchronization: SynchronizationSection) -> bool:
-    """Whether cores train by themselves, and share their weights."""
-    return synchronization.scheme == "hogwild" or synchronization.threads
-
-
 def _sharing(
     synchronization: SynchronizationSection, cluster: ClusterSection, workers: int
 ) -> int:
     """Devices whose threads share weights [1]."""
-    is_all = synchronization.scheme == "hogwild"
+    is_all = synchronization.spec.shares_memory
     return cluster.num_devices if is_all else cluster.num_devices // workers
 
 
@@ -297,7 +284,7 @@ def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator
             yield Fault(
                 f"{section}.{name}", problem, f"at most {limit}", involves=period
             )
-    if keys.prefetch and keys.scheme == "gossip" and keys.exchange == "ad-psgd":
+    if keys.prefetch and keys.exchanges_in_background:
         problem = "ad-psgd exchanges parameters beside all steps anyway"
         key, exchange = f"{section}.prefetch", (f"{section}.exchange",)
         yield Fault(key, problem, "leave it out", involves=exchange)

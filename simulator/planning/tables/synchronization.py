@@ -1,12 +1,11 @@
 """The table of a plan on how replicas agree on the weights.
 
-A key that only some schemes have says which; every other scheme refuses it, and the
-documentation lists it with them.
+`schemes.py` says which schemes have a key; every other scheme refuses it.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from pydantic import Field
 
@@ -14,11 +13,8 @@ from rehearsal.simulator.planning.tables.network_value_types import Order, RingO
 from rehearsal.simulator.planning.tables.schemes import SPECS, Scheme, SchemeSpec
 from rehearsal.simulator.planning.tables.section import Degree, Section
 from rehearsal.simulator.planning.tables.value_types import (
-    APART,
     MAX_DEVICES,
     MAX_LAYERS,
-    RELAXED,
-    SERVED,
     Algorithm,
     Centre,
     Compression,
@@ -31,17 +27,8 @@ from rehearsal.simulator.planning.tables.value_types import (
     Writes,
 )
 
-_COMPRESSED = (  # those that send gradients, and no parameters, to be added
-    *("all-reduce", "parameter-server", "asynchronous", "downpour", "sandblaster"),
-    *("stale-synchronous", "backup-workers"),
-)
 _Steps = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 _MAX_ROUNDS = 1000  # each of them is simulated
-
-
-def _of(*schemes: str) -> dict[str, Any]:
-    """Mark of a key that only these schemes have."""
-    return {"schemes": schemes}
 
 
 class SynchronizationSection(Section):
@@ -57,26 +44,23 @@ class SynchronizationSection(Section):
         default=None,
         description="Groups of neighbouring replicas that sum their gradients in every"
         " step, and do not wait for other groups; left out, every replica is one.",
-        json_schema_extra=_of(*APART),
     )
     servers: Degree | None = Field(
         default=None,
         description="Parameter servers, each on a node of its own; left out, one on"
         " every node.",
-        json_schema_extra=_of(*SERVED),
     )
     dedicated_servers: bool = Field(
         default=False,
         description="Whether servers have hosts of their own beside the cluster's"
         " nodes, with the adapters of one; else they are processes on the nodes.",
-        json_schema_extra=_of(*SERVED),
     )
     server_device: str | None = Field(
         default=None,
         description="Processor of each dedicated server's host, whose memory bounds the"
         " rate of updates (`simulate list devices`); left out, that of hosts in the"
         " profile.",
-        json_schema_extra={"catalogue": "devices"} | _of(*SERVED),
+        json_schema_extra={"catalogue": "devices"},
     )
     sum_on: SumPlace = Field(
         default="host",
@@ -85,121 +69,99 @@ class SynchronizationSection(Section):
         " equal parts on all devices (BytePS)."
         " Hosts of several nodes that add push after the backward pass, and not beside"
         " it, but with framework = torch.",
-        json_schema_extra=_of("parameter-server"),
     )
     whole_variables: bool = Field(
         default=False,
         description="Whether each variable is on one server, the least loaded; else"
         " all are divided evenly over them. Such servers are TensorFlow's, whose gRPC"
         " reaches a quarter of a fast link, unless the profile knows the link.",
-        json_schema_extra=_of(*SERVED),
     )
     pull: Pull = Field(
         default="after-push",
         description="When parameters come back from servers: as soon as they are new,"
         " before the next forward uses them, layer by layer, or all before it begins.",
-        json_schema_extra=_of("parameter-server"),
     )
     softsync: Degree | None = Field(
         default=None,
         description="Updates that servers make of one gradient of every worker: they"
         " add workers / softsync gradients, then update once (n-softsync); left out,"
         " an update a gradient.",
-        json_schema_extra=_of("asynchronous"),
     )
     n_push: _Steps = Field(
         default=1,
         description="Steps, or portions, after which a worker pushes their sum.",
-        json_schema_extra=_of("downpour", "sandblaster", "project-adam"),
     )
     copies: Degree = Field(
         default=3,
         description="Servers that have the same part of the parameters; the first sends"
         " the others what has changed, over adapters that do nothing else.",
-        json_schema_extra=_of("project-adam"),
     )
     threads: bool = Field(
         default=False,
         description="Whether a worker's cores each train on samples of their own and"
         " write the same weights, as those of `hogwild`; else its devices sum gradients"
         " in every step.",
-        json_schema_extra=_of("project-adam"),
     )
     n_fetch: _Steps = Field(
         default=1,
         description="Steps after which a worker pulls parameters.",
-        json_schema_extra=_of("downpour"),
     )
     portions: Degree | None = Field(
         default=None,
         description="Parts of the global batch, which workers take as they become"
         " free; left out, one a worker.",
-        json_schema_extra=_of("sandblaster"),
     )
     backup_portions: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=1,
         description="Free workers that may repeat a portion that is still out when no"
         " new one is left; the first answer counts.",
-        json_schema_extra=_of("sandblaster"),
     )
     bound: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
         description="Steps that a worker may be ahead of the slowest.",
-        json_schema_extra=_of("stale-synchronous"),
     )
     backups: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=0,
         description="Workers whose gradients an update does not wait for.",
-        json_schema_extra=_of("backup-workers"),
     )
     period: _Steps = Field(
         default=1,
         description="Steps that workers do alone before they exchange parameters.",
-        json_schema_extra=_of(
-            *("local-sgd", "diloco", "asynchronous-diloco", "elastic-averaging")
-        ),
     )
     groups: Degree | None = Field(
         default=None,
         description="Groups of neighbouring workers, such as those of a node or a site,"
         " that take means among themselves; left out, all are one.",
-        json_schema_extra=_of("local-sgd"),
     )
     global_period: Annotated[int, Field(ge=1, le=_MAX_ROUNDS)] = Field(
         default=1,
         description="Periods after which all workers take their mean; after the others"
         " each group takes its own.",
-        json_schema_extra=_of("local-sgd"),
     )
     synchronous_share: Annotated[float, Field(ge=0, le=1)] = Field(
         default=0.0,
         description="Share of a run's steps, its first, after each of which all workers"
         " take their mean (post-local SGD).",
-        json_schema_extra=_of("local-sgd"),
     )
     centre: Centre = Field(
         default="servers",
         description="What workers are drawn to: parameters on servers, or those of"
         " their `neighbors`, without any server.",
-        json_schema_extra=_of("elastic-averaging"),
     )
     prefetch: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
         description="Steps before their use when a worker asks for the parameters that"
         " it is drawn to; of gossip, 1 has neighbours exchange theirs beside the step.",
-        json_schema_extra=_of("elastic-averaging", "gossip"),
     )
     payload: Payload | None = Field(
         default=None,
         description="Number format in which changes of parameters are sent; left out,"
         " that of the parameters.",
-        json_schema_extra=_of("local-sgd", "diloco"),
     )
     fragments: Degree = Field(
         default=1,
         description="Parts of the parameters that are sent one after the other over a"
         " period (streaming DiLoCo).",
-        json_schema_extra=_of("diloco"),
     )
     by_layer: bool = Field(
         default=False,
@@ -207,90 +169,76 @@ class SynchronizationSection(Section):
         " is over, and waited for when a forward pass comes to it; layer l is then in"
         " fragment l mod fragments. Else a fragment is sent when a step is over, and"
         " waited for before the next.",
-        json_schema_extra=_of("local-sgd", "diloco"),
     )
     overlap_steps: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
         description="Steps that workers go on while a mean is on its way.",
-        json_schema_extra=_of("diloco"),
     )
     quorum: Degree = Field(
         default=1,
         description="Workers that an outer step waits for; those that come later take"
         " part in the next.",
-        json_schema_extra=_of("asynchronous-diloco"),
     )
     grace: Annotated[float, Quantity("s", is_positive=False)] = Field(
         default=0.0,
         description="Time that an outer step waits for more once the quorum is there.",
-        json_schema_extra={"default": "0 s"} | _of("asynchronous-diloco"),
+        json_schema_extra={"default": "0 s"},
     )
     dynamic_steps: bool = Field(
         default=False,
         description="Whether slower workers do fewer steps than `period`, so that all"
         " take as long as the fastest.",
-        json_schema_extra=_of("asynchronous-diloco"),
     )
     exchange: Exchange = Field(
         default="d-psgd",
         description="How neighbours exchange parameters: each step with all of them"
         " (d-psgd), each step to one and from another (sgp), or beside the steps with"
         " one at a time (ad-psgd).",
-        json_schema_extra=_of("gossip"),
     )
     neighbors: Neighbors = Field(
         default="ring",
         description="Which workers are neighbours; `exponential`: those 1, 2, 4, …"
         " places on.",
-        json_schema_extra=_of("gossip", "elastic-averaging"),
     )
     writes: Writes = Field(
         default="free",
         description="When a thread may write the weights: at any time (free), only in"
         " its turn, or under a lock that it has for its whole step.",
-        json_schema_extra=_of("hogwild"),
     )
     support: Annotated[float, Field(gt=0, le=1)] = Field(
         default=1.0,
         description="Share of the parameters that a sample reads and writes, and of the"
         " FLOP that count for it.",
-        json_schema_extra=_of("hogwild"),
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
         description="Of a worker's connection to the others, or with `groups` of a"
         " group's, one way, such as a site's uplink; left out, that of its nodes'"
         " adapters.",
-        json_schema_extra=_of(*APART),
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
         description="Of an empty message between workers, or with `groups` between"
         " these; left out, the network's."
         " Of hogwild: of a cache line between cores.",
-        json_schema_extra=_of(*RELAXED),
     )
     compression: Compression | None = Field(
         default=None,
         description="How gradients are made smaller before they are sent; what that"
         " leaves out is added to the next ones, but for 16 bits.",
-        json_schema_extra=_of(*_COMPRESSED),
     )
     compression_rank: Degree = Field(
         default=1,
         description="Rank of the factors that power-sgd sends of each matrix.",
-        json_schema_extra=_of(*_COMPRESSED),
     )
     compression_share: Annotated[float, Field(gt=0, le=1)] = Field(
         default=0.01,
         description="Numbers that top-k and random-k send, of all.",
-        json_schema_extra=_of(*_COMPRESSED),
     )
     compression_between_nodes: bool = Field(
         default=False,
         description="Whether replicas on a node first sum whole gradients, so that only"
         " nodes exchange compressed ones; else every replica compresses its own.",
-        json_schema_extra=_of("all-reduce"),
     )
     algorithm: Algorithm = Field(
         default="auto",

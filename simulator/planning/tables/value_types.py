@@ -17,7 +17,6 @@ from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 from typing_extensions import override
 
-from rehearsal.simulator.planning.tables.schemes import Scheme
 from rehearsal.topologies.units import UnitError, exact_quantity, parse_quantity
 
 Precision = Literal["fp16", "bf16", "fp32", "tf32", "fp8", "fixed16", "fixed8"]
@@ -126,19 +125,6 @@ Algorithm = Literal[
     "sharded-servers",
 ]
 Comparison = Literal["<", "<=", ">", ">="]
-
-RELAXED: tuple[Scheme, ...] = get_args(Scheme)[2:]
-"""Schemes in which workers do not wait for all others in every step."""
-
-APART: tuple[Scheme, ...] = tuple(name for name in RELAXED if name != "hogwild")
-"""Those whose workers have devices of their own, and messages between them."""
-
-SERVED: tuple[Scheme, ...] = (
-    *("parameter-server", "asynchronous", "downpour", "sandblaster"),
-    *("stale-synchronous", "backup-workers", "elastic-averaging"),
-    *("asynchronous-diloco", "project-adam"),
-)
-"""Schemes that push gradients to parameter servers."""
 
 HALVED: tuple[Compression, ...] = ("fp16", "bf16")
 """Compression that is a cast to another number format, and keeps no error."""

@@ -160,7 +160,7 @@ def worker_plan(plan: Plan, workers: Workers, *, has_optimizer: bool) -> Plan:
         changes["synchronization"]["scheme"] = "all-reduce"
     if plan.cluster.read_rate is not None:
         changes["cluster.read_rate"] = plan.cluster.read_rate / workers.per_node
-    if keys.scheme == "hogwild":
+    if keys.spec.shares_memory:
         changes |= {"cluster.devices_per_node": 1, "cluster.cores": 1}
     if keys.threads:
         changes["synchronization"] = {"scheme": "hogwild"}
