@@ -102,3 +102,9 @@ def test_compare_names_the_sharding_that_a_written_micro_batch_turns_off():
     assert values["parallelism.zero"] == (3, 0)
     assert found.before.step_time_s == simulate(plan).step_time_s
     assert found.after.step_time_s == simulate(other).step_time_s
+
+
+def test_a_pipeline_with_few_samples_that_does_not_fit_is_sharded():
+    plan = llama("a100-sxm4-40gb", pipeline=4, global_=32, sequence_length=1024)
+    result = simulate(plan.replace(name="llama2-13b"))
+    assert (result.plan.batch.micro, result.plan.parallelism.zero) == (1, 1)
