@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict, replace
+from dataclasses import fields, replace
 from functools import cache
 
 from rehearsal.simulator.engines.graph import raise_deadlock
@@ -141,13 +141,9 @@ def _breakdown(rounds: Rounds) -> Breakdown:
     parts, *others = breakdowns(spans, rounds.windows)
     if not others:
         return parts
-    further = asdict(others[0])
-    return Breakdown(
-        **{
-            name: part + (rounds.rest - 1) * further[name]
-            for name, part in asdict(parts).items()
-        }
-    )
+    further, more = others[0], rounds.rest - 1
+    names = [field.name for field in fields(Breakdown)]
+    return Breakdown(*(getattr(parts, n) + more * getattr(further, n) for n in names))
 
 
 def _with_queue(parts: Breakdown, queued: Seconds) -> Breakdown:

@@ -117,14 +117,19 @@ def _busy(job: Job, times: Times) -> list[Busy]:
     ready, end, places = times.ready, times.end, order.places
     is_compute = order.dependencies.is_compute
     prices = [job.prices[body] for body in order.bodies]
-    parts = [(float(each.compute), float(each.communication)) for each in prices]
+    kernels = [float(each.compute) for each in prices]
+    messages = [float(each.communication) for each in prices]
     return [
         Busy(
-            [(ready[i], end[i], *parts[places[i]]) for i in program if is_compute[i]],
+            [
+                (ready[i], end[i], kernels[places[i]], messages[places[i]])
+                for i in program
+                if is_compute[i]
+            ],
             [
                 (ready[i], end[i])
                 for i in program
-                if not is_compute[i] and parts[places[i]][1] > 0
+                if not is_compute[i] and messages[places[i]] > 0
             ],
         )
         for program in order.dependencies.programs

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import ceil, inf
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.engines.graph import Graph, Times, raise_deadlock
 from rehearsal.simulator.engines.longest_path import longest_path
@@ -35,6 +36,7 @@ from rehearsal.simulator.prediction.step.job import (
 from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.workload import Workload
 from rehearsal.topologies.units import Ratio, Seconds
 
 _ROUNDING: Ratio = 1e-12  # of a step, in the time of each op
@@ -215,12 +217,8 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
         run: of a short step.
         less: the same with one round less.
     """
-    found = [
-        _repeats(run, rank, len(run.job.rows[rank]) - len(row))
-        for rank, row in enumerate(less.rows)
-    ]
-    ranks = [each for each in found if each is not None]
-    if len(ranks) < len(found):
+    ranks = _all_repeats(run, less)
+    if not ranks:
         return None
     rounding = _ROUNDING * max(run.times.end)
     drain = min(_first_ready(run, each, each.last + each.length) for each in ranks)
@@ -241,6 +239,24 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
             return None
         windows.append(window)
     return _Period(time, tuple(windows))
+
+
+# They follow from the ops alone, which many points of a sweep share.
+_KNOWN_REPEATS: WeakKeyDictionary[Workload, dict[tuple[int, ...], list[_Repeats]]] = (
+    WeakKeyDictionary()
+)
+
+
+def _all_repeats(run: Run, less: ScheduledPlan) -> list[_Repeats]:
+    """Where the program of each rank repeats; empty unless all of them do."""
+    rows = zip(run.job.rows, less.rows, strict=True)
+    passes = tuple(len(row) - len(shorter) for row, shorter in rows)
+    known = _KNOWN_REPEATS.setdefault(run.job.workload, {})
+    if passes not in known:
+        found = [_repeats(run, rank, count) for rank, count in enumerate(passes)]
+        ranks = [each for each in found if each is not None]
+        known[passes] = ranks if len(ranks) == len(found) else []
+    return known[passes]
 
 
 def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
@@ -292,8 +308,8 @@ def _is_periodic(
         return False
     if any(end[index] > begin + time for index in program[first : first + rank.length]):
         return False
-    for one, other in rank.pairs():
-        for moments in (ready, end):
+    for moments in (ready, end):
+        for one, other in rank.pairs():
             early, late = moments[one], moments[other] - time
             if -rounding <= late - early <= rounding:
                 continue
@@ -310,12 +326,11 @@ def _is_host_steady(run: Run, rank: _Repeats, time: Seconds, rounding: Seconds) 
     step, but not that of a long one.
     """
     graph, times = run.graph, run.times
+    host, host_waits, host_start = graph.host, graph.host_waits, times.host_start
     free, issues = 0.0, []
     for index in rank.program:
         issues.append(free)
-        if graph.host_waits[index]:
-            free = times.host_start[index]
-        free += graph.host[index]
+        free = (host_start[index] if host_waits[index] else free) + host[index]
     last = rank.last - 1
     gain = time - (issues[last + rank.length] - issues[last])
     if gain <= rounding:
