@@ -118,7 +118,7 @@ def violation(name, key, rng):
 
 def any_has_effect(name, key):
     """Whether a key without a default only restated the value that is derived."""
-    if value_in(job(name), key) is not None and not job(name).is_written(key):
+    if value_in(job(name), key) not in (None, "auto") and not job(name).is_written(key):
         return False
     for value in values_for(key):
         try:
