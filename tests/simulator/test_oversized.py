@@ -57,6 +57,14 @@ def test_a_syntax_error_among_a_million_blanks_is_found(tmp_path, template, blan
         Plan.load(path)
 
 
+def test_a_bound_with_a_million_blanks_is_refused(tmp_path):
+    path = tmp_path / "plan.toml"
+    blanks = " " * 1_000_000
+    path.write_text(f'{PLAN}[expect]\nstep_time = "< 2{blanks}s "\n')
+    with pytest.raises(PlanError, match="is no quantity"):
+        Plan.load(path)
+
+
 def test_long_arrays_are_no_tables_and_no_keys():
     cables = "".join(f'["host {n}", "host {n + 1}"],\n' for n in range(1000))
     flows = "".join(

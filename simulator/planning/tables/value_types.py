@@ -290,7 +290,7 @@ _HOLDS = {
     ">": operator.gt,
     ">=": operator.ge,
 }
-_THRESHOLD = re.compile(r"\s*(<=|>=|<|>)\s*(.*?)\s*", re.DOTALL)
+_THRESHOLD = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
 _NUMBER = r"[0-9.]+([eE][+-]?[0-9]+)?\s*"
 _PREFIX = r"([kMGTPEZ]|[KMGTPE]i)?"
 _PATTERNS = {
@@ -341,7 +341,7 @@ class Bound(Parsed):
     @override
     def parse(self, text: object) -> Threshold:
         """Threshold that `text` states."""
-        match = _THRESHOLD.fullmatch(text) if isinstance(text, str) else None
+        match = _THRESHOLD.fullmatch(text.strip()) if isinstance(text, str) else None
         example = _BOUNDS[self.unit]
         if match is None:
             problem = f"takes a bound, got {shown(text)}"
