@@ -33,6 +33,7 @@ class LinkFit:
         core_rate: bytes that cross such links while one core of those hosts is busy
             with them, whoever sends, passes on and receives; see `shared_cores` [B/s].
         core_message: time of a core that a message takes beside its bytes [s].
+        nics: of a node that carry traffic at most, as a benchmark has shown [1].
         algorithms: of collectives that it serves; empty for all that need no help
             from the switch.
         protocol: what a report calls it.
@@ -49,6 +50,7 @@ class LinkFit:
     largest: Bytes = float("inf")
     core_rate: BytesPerSecond = float("inf")
     core_message: Seconds = 0.0
+    nics: Count = float("inf")
     algorithms: tuple[str, ...] = ()
     protocol: str = "simple"
 

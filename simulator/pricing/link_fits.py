@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from math import inf
 
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.topologies import catalogue
@@ -33,6 +34,8 @@ def link_fit(link: Link, profile: Profile) -> LinkFit:
         fitted = replace(
             likely,
             efficiency=link.efficiency,
+            nics=inf,
+            algorithms=(),
             hop=likely.hop + added,
             transfer=likely.transfer + added,
         )
@@ -82,7 +85,24 @@ def adapter_rate(link: Link, profile: Profile) -> BytesPerSecond:
     return minimum(long_rate(link_fit(link, profile), link), link.copy_rate)
 
 
-def host_rate(cluster: Cluster, *, is_collective: bool) -> BytesPerSecond:
+def as_measured(cluster: Cluster, profile: Profile) -> Cluster:
+    """A cluster with only the NICs that carried traffic in a fitted benchmark.
+
+    Such a fit also replaces the catalogue's limit for NCCL over TCP.
+    """
+    fit = profile.links.get(cluster.network.name)
+    if fit is None or fit.nics == inf:
+        return cluster
+    return replace(
+        cluster,
+        adapters_per_node=min(cluster.adapters_per_node, fit.nics),
+        network=replace(cluster.network, collective_rate=inf),
+    )
+
+
+def host_rate(
+    cluster: Cluster, profile: Profile, *, is_collective: bool
+) -> BytesPerSecond:
     """Most that a node sends, or receives, however fast its cables are [B/s].
 
     Over TCP, collectives of several GPUs per node get less than a link carries, and
@@ -91,13 +111,17 @@ def host_rate(cluster: Cluster, *, is_collective: bool) -> BytesPerSecond:
 
     Args:
         cluster: nodes and links.
+        profile: fits of the links.
         is_collective: false for point-to-point messages and parameter servers.
     """
-    network = cluster.network
+    measured = as_measured(cluster, profile)
+    network, nics = measured.network, measured.adapters_per_node
     rate = minimum(network.copy_rate, network.slot_rate)
+    if nics < cluster.adapters_per_node:
+        rate = minimum(rate, nics * adapter_rate(network, profile))
     if not is_collective or cluster.devices_per_node == 1:
         return rate
-    return minimum(rate, cluster.adapters_per_node * network.collective_rate)
+    return minimum(rate, nics * network.collective_rate)
 
 
 def node_rate(
@@ -105,7 +129,7 @@ def node_rate(
 ) -> BytesPerSecond:
     """Bandwidth of all NICs of a node in one direction, within `host_rate` [B/s]."""
     nics = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
-    return minimum(nics, host_rate(cluster, is_collective=is_collective))
+    return minimum(nics, host_rate(cluster, profile, is_collective=is_collective))
 
 
 def connection_rate(link: Link, profile: Profile) -> BytesPerSecond:

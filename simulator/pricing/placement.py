@@ -31,6 +31,7 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     where,
 )
 from rehearsal.simulator.pricing.link_fits import (
+    as_measured,
     cable_share,
     host_rate,
     link_fits,
@@ -195,6 +196,7 @@ def spread_group(
         profile: fits of the links.
         over: how the worst-placed group lies on nodes.
     """
+    cluster = as_measured(cluster, profile)
     per_node = cluster.devices_per_node
     size, crosses, flows = over
     sharing = minimum(flows, per_node)
@@ -206,7 +208,7 @@ def spread_group(
     networks = link_fits(cluster.network, profile)
     reached = cable_share(cluster.fabric, size)
     inside = long_rate(fabrics[0], cluster.fabric)
-    copied = host_rate(cluster, is_collective=axis != "pipeline") / sharing
+    copied = host_rate(cluster, profile, is_collective=axis != "pipeline") / sharing
     carried = [
         minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks
     ]
@@ -214,6 +216,10 @@ def spread_group(
     fabric, network = fabrics[0], networks[0]
     leaving = _leaving(axis, degrees, per_node)
     near = maximum(fabric.hop, posting_time(cluster))
+    if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
+        leaving = 1.0
+    if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
+        leaving = 1.0
     num_nodes = _num_nodes(axis, degrees, per_node, size, crosses)
     lanes: list[Lane] = []
     is_between = _is_any(crosses)

@@ -1,10 +1,12 @@
 """Links fitted from logs of nccl-tests, as schedulers write them."""
 
+import random
 import tomllib
 
 import pytest
 
-from rehearsal import PlanError
+from rehearsal import Plan, PlanError, simulate
+from rehearsal.calibration.nccl_tests.cluster import known_device
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.calibration.nccl_tests.log import read_log
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -118,9 +120,123 @@ def test_a_log_of_geforce_cards_fits_their_hosts_memory(tmp_path):
     assert time(profile=str(out), fabric="nvlink-3") == time(fabric="nvlink-3")
 
 
+def line(latency_us, gigabytes_per_s):
+    """Times of a made-up log: a latency plus size over algorithm bandwidth."""
+    sizes = [4**power for power in range(5, 16)]
+    return {size: latency_us + size / gigabytes_per_s / 1000 for size in sizes}
+
+
+def fitted(tmp_path, text, changes=()):
+    """Path of the profile, and all that the fit said."""
+    file, out, said = tmp_path / "a.log", tmp_path / "links.toml", []
+    file.write_text(text)
+    fit_log([file], out, changes, said.append)
+    return str(out), "\n".join(said)
+
+
+def time_us(size, pattern="all-reduce", **cluster):
+    collective = {"pattern": pattern, "size": f"{size} B"}
+    plan = CollectivePlan.from_mapping({"collective": collective, "cluster": cluster})
+    return predict_collective(plan).time_s * 1e6
+
+
+def test_a_fit_between_nodes_reproduces_its_log_on_any_topology(tmp_path):
+    times = line(60, 10.66)
+    out, said = fitted(tmp_path, log(times, nodes=2))
+    assert "1 effective NIC per node" in said
+    assert "worst error" in said
+    written = tomllib.loads((tmp_path / "links.toml").read_text())
+    assert written["fit"]["largest_error"] < 0.1
+    where = {"device": "a100", "nodes": 2, "devices_per_node": 8, "profile": out}
+    for size, time in times.items():
+        assert time_us(size, **where) == pytest.approx(time, rel=0.1)
+    for nics, topology in [(4, "switch"), (8, "star")]:
+        network = {"link": "infiniband-hdr", "adapters_per_node": nics}
+        found = time_us(2**30, **where, network=network | {"topology": topology})
+        assert found == pytest.approx(times[2**30], rel=0.03)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_logs_of_other_clusters_are_reproduced(tmp_path, seed):
+    draw = random.Random(seed)
+    name = ["NVIDIA H100 80GB HBM3", "NVIDIA A100-SXM4-40GB"][seed % 2]
+    nodes = [1, 3, 4, 16][seed]
+    times = line(draw.uniform(40, 100) * nodes, draw.uniform(1, 40))
+    out, _ = fitted(tmp_path, log(times, nodes, name))
+    where = {"device": known_device(name), "nodes": nodes, "devices_per_node": 8}
+    for size, time in times.items():
+        assert time_us(size, **where, profile=out) == pytest.approx(time, rel=0.1)
+
+
+def test_the_header_says_the_ranks_unless_it_was_cut():
+    text = log(line(300, 5.82), nodes=8)
+    assert (read_log(text).ranks, read_log(text).nodes) == (64, 8)
+    lines = text.splitlines()
+    cut = read_log("\n".join(lines[:16] + lines[64:]))
+    assert (cut.ranks, cut.nodes) == (64, 8)
+
+
+def test_a_time_that_runs_into_the_root_is_read():
+    row = "1073741824 268435456 float sum -11830301.7 0.59 1.10 01830301.7 0.59 1.10 0"
+    assert read_log(row).rows[0].time == pytest.approx(1.8303017)
+
+
+def test_a_log_without_a_header_is_fitted_where_it_is_said_to_have_run(tmp_path):
+    times = line(60, 0.59)
+    changes = ["cluster.device=a100", "cluster.nodes=2", "cluster.devices_per_node=8"]
+    out, _ = fitted(tmp_path, "\n".join(table(times, 16)), changes)
+    found = time_us(2**30, device="a100", nodes=2, devices_per_node=8, profile=out)
+    assert found == pytest.approx(times[2**30], rel=0.03)
+
+
+def test_geforce_cards_faster_than_host_memory_have_peer_to_peer(tmp_path):
+    times = line(20, 14)
+    out, said = fitted(tmp_path, log(times, device="NVIDIA GeForce RTX 4090"))
+    assert "cluster.peer_to_peer = true" in said
+    where = {"device": "rtx-4090", "devices_per_node": 8, "peer_to_peer": True}
+    assert time_us(2**30, **where, profile=out) == pytest.approx(times[2**30], rel=0.03)
+
+
+def test_fitted_links_leave_kernels_alone(tmp_path):
+    out, _ = fitted(tmp_path, log(line(25, 255), device="NVIDIA H100 80GB HBM3"))
+    for device in ("h100", "a100"):
+        plan = Plan.from_mapping(
+            {
+                "model": {"name": "llama3-8b", "layers": 2},
+                "batch": {"global": 2, "micro": 1},
+                "training": {"library": "megatron-bridge"},
+                "cluster": {"device": device},
+            }
+        )
+        with_links = plan.replace({"cluster.profile": out})
+        assert simulate(with_links).step_time_s == simulate(plan).step_time_s
+
+
+@pytest.mark.parametrize(
+    ("name", "device"),
+    [
+        ("NVIDIA H100 PCIe", "h100-pcie-80gb"),
+        ("NVIDIA H200", "h200-sxm-141gb"),
+        ("NVIDIA GH200 480GB", "gh200-96gb"),
+        ("NVIDIA A100-PCIE-40GB", "a100-pcie-40gb"),
+        ("Tesla V100-SXM2-32GB", "v100-sxm2-32gb"),
+        ("AMD Instinct MI300X", "mi300x"),
+        ("NVIDIA L40S", "l40s"),
+        ("NVIDIA L40", ""),
+        ("NVIDIA A10", ""),
+        ("NVIDIA H100 NVL", ""),
+        ("NVIDIA GeForce RTX 2080", ""),
+    ],
+)
+def test_names_of_drivers(name, device):
+    assert known_device(name) == device
+
+
 @pytest.mark.parametrize(
     ("text", "changes", "problem"),
     [
+        (log(device="NVIDIA RTX A4500"), [], "A4500.*--set cluster.device="),
+        ("\n".join(table(line(60, 0.59), 16)), [], "number of ranks"),
         ("nothing\n", [], "no row of nccl-tests"),
         (log(dict(list(MEASURED.items())[:3])), [], "a fit needs 4"),
         (log(), ["batch.micro=1"], "is none of them"),

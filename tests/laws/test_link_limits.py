@@ -74,6 +74,14 @@ def test_a_collective_on_a_star_takes_as_long_as_on_the_switch(where, size, patt
     assert switch * (1 - 1e-9) <= star <= switch * 1.03
 
 
+@pytest.mark.parametrize("scheme", ["gossip", "elastic-averaging"])
+def test_a_long_tcp_connection_is_as_slow_on_a_star(scheme):
+    where = cluster("ethernet-25", 1, per_node=1, latency="20 ms")
+    plan = training(where, synchronization={"scheme": scheme})
+    times = [simulate(each).step_time_s for each in (plan, plan.replace(STAR))]
+    assert times[1] == pytest.approx(times[0], rel=0.03)
+
+
 def least_bytes(pattern, nodes, per_node):
     """What some node must send or receive by any algorithm, per byte of the buffer."""
     away = 1 - 1 / nodes

@@ -43,8 +43,8 @@ def host_limits(
         return NO_LIMITS
     port = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
     cables = port * _widths(router, cluster, profile)[1]
-    total = host_rate(cluster, is_collective=False)
-    collectives = host_rate(cluster, is_collective=True)
+    total = host_rate(cluster, profile, is_collective=False)
+    collectives = host_rate(cluster, profile, is_collective=True)
     return HostLimits(
         per_node,
         total if total * _SAME < cables else inf,

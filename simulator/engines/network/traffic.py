@@ -241,12 +241,14 @@ class Traffic:
         clock = network.clock
         done, earliest = clock.event(), clock.now + self.least
 
+        def end(_: Any = None) -> None:
+            done.succeed(clock.now)
+
         def arrived(_: Any) -> None:
             if clock.now >= earliest:
-                done.succeed(clock.now)
+                end()
             else:
-                rest = clock.timeout(earliest - clock.now)
-                rest.callbacks.append(lambda _: done.succeed(clock.now))
+                clock.timeout(earliest - clock.now).callbacks.append(end)
 
         self._sent(network, expanded=expanded).callbacks.append(arrived)
         return done

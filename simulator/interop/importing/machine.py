@@ -8,7 +8,6 @@ from math import ceil, prod
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.draft import Draft
-from rehearsal.topologies.catalogue import device_names
 
 _PER_NODE = 8
 _MOST_NODES = 4096
@@ -114,16 +113,6 @@ def connect(draft: Draft) -> None:
     network = "as such nodes usually have: --set cluster.network.link=… changes it"
     draft.assume("cluster.network.link", usual.link, network)
     draft.assume("cluster.network.adapters_per_node", usual.adapters, "likewise")
-
-
-def usual_machine(name: str) -> Usual:
-    """Device that a driver calls so, with the network that its nodes usually have."""
-    plain = re.sub(
-        r"^((nvidia|tesla|quadro|geforce|amd instinct)[ -])+", "", name.lower()
-    )
-    plain = plain.replace(" ", "-")
-    usual, _ = _device(name)
-    return usual._replace(device=plain) if plain in device_names() else usual
 
 
 def _device(text: str) -> tuple[Usual, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
 import simpy
 
 from rehearsal.simulator.engines.clock import Clock
@@ -40,7 +41,17 @@ class NeighborLinks:
         routes, found = links.routes(messages, groups)
         self.latencies: Sequence[Seconds] = found
         self._routes = shared_routes(clock, routes, links.bandwidth)
+        self._clock = clock
+        is_apart = messages.sender != messages.receiver
+        longest = np.zeros(groups)
+        np.maximum.at(longest, messages.group[is_apart], messages.share[is_apart])
+        self._least_per_byte = (longest / links.connection).tolist()
 
     def start(self, group: int, size: Bytes) -> simpy.Event:
-        """Event that a group has arrived, all of whose messages move alike."""
-        return self._routes.start(group, size)
+        """Event that a group has arrived, all of whose messages move alike.
+
+        It takes at least as long as its longest message needs on one connection.
+        """
+        carried = self._routes.start(group, size)
+        least = size * self._least_per_byte[group]
+        return carried & self._clock.timeout(least) if least else carried

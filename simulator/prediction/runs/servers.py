@@ -29,7 +29,8 @@ from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port
 from rehearsal.simulator.lowering.formats import optimizer_bytes
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
-from rehearsal.simulator.pricing.link_fits import adapter_rate, link_fit
+from rehearsal.simulator.pricing import link_fits
+from rehearsal.simulator.pricing.link_fits import link_fit
 from rehearsal.simulator.pricing.servers import busy_servers, server_rate, variables
 from rehearsal.topologies.catalogue import device
 from rehearsal.topologies.hardware import Device
@@ -273,6 +274,4 @@ def ports(setting: Setting) -> list[Port]:
 
 def node_rate(setting: Setting) -> BytesPerSecond:
     """What all adapters of a node carry in one direction."""
-    cluster = setting.outer
-    rate = cluster.adapters_per_node * adapter_rate(cluster.network, setting.profile)
-    return min(rate, cluster.network.copy_rate)
+    return link_fits.node_rate(setting.outer, setting.profile, is_collective=False)

@@ -17,6 +17,7 @@ from rehearsal.simulator.lowering.formats import wide_format
 from rehearsal.simulator.lowering.known import known_stages, known_workload
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.lowering.unfold import unfold
+from rehearsal.simulator.planning.link_profiles import profile_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.step.balancing import balanced_by_time
 from rehearsal.simulator.prediction.step.prices import prices_of
@@ -34,7 +35,6 @@ from rehearsal.topologies.profile import (
     launched_as_a_whole,
     launched_one_by_one,
 )
-from rehearsal.topologies.profile_file import load_profile
 from rehearsal.topologies.units import Count, Ratio
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ def plan_profile(plan: Plan, cluster: Cluster) -> Profile:
 
     Messages that hosts carry keep no multiprocessor from kernels.
     """
-    profile = load_profile(plan.cluster.profile or cluster.device.profile)
+    profile = profile_of(plan, cluster.device)
     return replace(profile, overlap_slowdown=0.0) if cluster.adds_on_hosts else profile
 
 

@@ -1,0 +1,56 @@
+"""A profile file that holds only links changes only the links of a plan.
+
+Such a file names the profile of a device as its base. The plan's kernels stay those of
+its own device and library, whatever that base is.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.topologies import catalogue
+from rehearsal.topologies.hardware import Device
+from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.profile_file import is_file_name, load_profile, profile_names
+
+
+def profile_of(plan: Plan, device: Device) -> Profile:
+    """Profile that prices a plan: the one it names, or else its device's."""
+    name = plan.cluster.profile or device.profile
+    profile = load_profile(name)
+    if not is_file_name(name) or name == device.profile or not profile.bases:
+        return profile
+    if not _is_default(profile.bases[-1], device):
+        return profile
+    base = load_profile(profile.bases[-1])
+    apart = {key: getattr(base, key) for key in ("name", "basis", "bases", "links")}
+    if replace(profile, **apart) != base:
+        return profile
+    usual = load_profile(_of_library(plan) or device.profile)
+    own = {k: fit for k, fit in profile.links.items() if base.links.get(k) != fit}
+    return replace(
+        usual,
+        name=profile.name,
+        links={**usual.links, **own},
+        basis=usual.basis + profile.basis.removeprefix(base.basis),
+        bases=(*usual.bases, usual.name),
+    )
+
+
+def _of_library(plan: Plan) -> str | None:
+    """Profile that the plan's library would set if the plan named none."""
+    given = plan.cluster.model_fields_set - {"profile"}
+    cluster = plan.cluster.model_construct(given, **dict(plan.cluster))
+    return library_defaults(dict(plan) | {"cluster": cluster}).get("cluster.profile")
+
+
+def _is_default(name: str, device: Device) -> bool:
+    """Whether a profile is some device's own, and not one that a user picked."""
+    return name in profile_names() and (
+        name == device.profile
+        or any(
+            catalogue.device(each).profile == name for each in catalogue.device_names()
+        )
+    )
