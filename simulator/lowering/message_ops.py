@@ -69,8 +69,15 @@ def written_out(
     ]
     ops: list[Op] = []
     sent: dict[Body, Sent] = {}
-    for op in workload.ops:
+    # A part on another stream still keeps the order of its whole op's stream.
+    tails: dict[tuple[int, Stream], tuple[int, ...]] = {}
+    for op, last in zip(workload.ops, lasts, strict=True):
         after = tuple(index for other in op.after for index in lasts[other])
+        for rank in op.ranks:
+            tail = tails.get((rank, op.stream), ())
+            if len(tail) > 1 or len(steps[op.body][0]) > 1:
+                after += tuple(index for index in tail if index not in after)
+            tails[rank, op.stream] = last
         host_waits = op.host_waits
         for step in steps[op.body]:
             first = len(ops)

@@ -5,7 +5,7 @@ from dataclasses import asdict
 import pytest
 from hypothesis import given, settings
 
-from rehearsal import Plan
+from rehearsal import Plan, simulate
 from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
 from rehearsal.simulator.prediction.results.of_step import run
 from rehearsal.simulator.prediction.step.job import prepare
@@ -111,3 +111,36 @@ def test_an_overlapped_tensor_collective_at_the_edge_of_a_pass_keeps_its_order()
         "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-25"}},
     }
     assert_folding_changes_nothing(Plan.from_mapping(tables))
+
+
+def test_an_overlapped_tensor_collective_keeps_its_order_on_a_graph():
+    tables = {
+        "model": {"name": "gpt2-medium", "layers": 2, "vocabulary": 51200},
+        "batch": {"global": 2, "micro": 1},
+        "parallelism": {"tensor": 2},
+        "training": {"library": "megatron-bridge-performance"},
+        "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-25"}},
+    }
+    star = Plan.from_mapping(tables, {"cluster.network.topology": "star"})
+    profile = slowed_profile(star)
+    folded, unfolded = (
+        run(prepare(star, profile=profile, is_folded=is_folded), "event").step_time
+        for is_folded in (True, False)
+    )
+    assert folded == pytest.approx(unfolded, rel=1e-9)
+
+
+def test_extrapolation_counts_the_casts_of_compressed_gradients_in_every_micro_batch():
+    tables = {
+        "model": {"family": "mlp", "widths": [1536, 3072, 120]},
+        "batch": {"global": 2560, "micro": 128},
+        "parallelism": {"zero": 2},
+        "synchronization": {"compression": "bf16"},
+        "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-10"}},
+    }
+    short, whole = (
+        simulate(Plan.from_mapping(tables), is_folded=is_folded)
+        for is_folded in (True, False)
+    )
+    assert short.rounds.rest > 0
+    assert short.step_time_s == pytest.approx(whole.step_time_s, rel=1e-9)

@@ -65,7 +65,7 @@ class ShardedPasses:
         sent: the last gather or reduction over the ranks that divide the states.
         unawaited: first messages of reductions that compute has not waited for.
         ends: the last reduction on each stream, after which all gradients are summed.
-        narrow: kernels that cast sums back.
+        narrow: kernels that cast the latest sum of each unit back.
     """
 
     step: Step
@@ -78,7 +78,7 @@ class ShardedPasses:
     sent: tuple[Hashable, ...] = ()
     unawaited: list[Hashable] = field(default_factory=list)
     ends: dict[Stream, Hashable] = field(default_factory=dict)
-    narrow: list[Work] = field(default_factory=list)
+    narrow: dict[Unit, tuple[Work, ...]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, step: Step, rank: int, rule: Sharding) -> ShardedPasses:
@@ -254,12 +254,15 @@ class ShardedPasses:
         first: Hashable = None
         if works := casting(self.rule, unit):
             key = ("compression", self.rank, self.place)
-            body = emitter.body(("cast", unit), f"cast {unit.name}", "backward", *works)
+            # A unit's previous sum is widened here, its last at the step's end.
+            works = (*self.narrow.get(unit, ()), *works)
+            kind = ("cast", unit, unit in self.narrow)
+            body = emitter.body(kind, f"cast {unit.name}", "backward", *works)
             emitter.emit(
                 key, Draft("compression", (self.rank,), "compute", body, after)
             )
             after = (key,)
-            self.narrow += casting_back(self.rule, unit)
+            self.narrow[unit] = casting_back(self.rule, unit)
         for stream, messages in reductions(self.rule, unit):
             name = f"{messages[0].pattern} {unit.name}"
             body = emitter.body((stream, unit), name, "message", *messages)
@@ -278,7 +281,8 @@ class ShardedPasses:
     def _cast_back(self, emitter: Emitter) -> None:
         """Emit the kernels that make all sums as wide as the gradients."""
         key = ("compression", self.rank, self.place)
-        body = Body(f"sums of rank {self.rank}", "step", tuple(self.narrow))
+        works = tuple(work for each in self.narrow.values() for work in each)
+        body = Body(f"sums of rank {self.rank}", "step", works)
         after = tuple(self.ends.values())
         draft = Draft("compression", (self.rank,), "compute", body, after)
         emitter.emit(key, draft)
