@@ -128,13 +128,13 @@ def _collective(rng):
 def _training(rng):
     """A data-parallel job; slow links and short samples make it communication-bound."""
     shapes = [(2, 1), (3, 1), (4, 1), (2, 2), (2, 2), (3, 2), (4, 2), (2, 4), (2, 4)]
-    is_slow = rng.random() < 0.57
+    is_slow = rng.random() < 0.6
     if not is_slow:
         shapes += [(1, 1), (1, 4)]
     if rng.random() < 0.04:
         shapes = [(8, 1), (4, 4), (2, 8)]
     plan = _cluster(rng, SLOW_LINKS if is_slow else FAST_LINKS, shapes)
-    plan |= _model(rng, [256, 1024] if is_slow else [2048, 4096])
+    plan |= _model(rng, [128, 512] if is_slow else [2048, 4096])
     micro = rng.choice([1, 2, 4] if "model.heads" in plan else [16, 128])
     count = rng.choice([1, 1, 1, 1, 2, 2, 2, 3, 4, 5, 8])
     plan |= {"batch.micro": micro, "batch.global": micro * count * _devices(plan)}
@@ -333,6 +333,20 @@ def hybrid_sharding(rng, plan):
     groups = _divisors(replicas(plan) * plan.get("parallelism.context", 1))[1:-1]
     is_sharded = "parallelism.zero" in plan
     return is_sharded and groups and {"parallelism.shard": rng.choice(groups)}
+
+
+@feature(0.5)
+def long_accumulation(rng, plan):
+    """Enough micro-batches to extrapolate, where streams can build up a backlog."""
+    has_streams = "parallelism.shard" in plan or (
+        "parallelism.pipeline" in plan and rng.random() < 0.2
+    )
+    count = plan["batch.global"] // (plan["batch.micro"] * replicas(plan))
+    return (
+        has_streams
+        and count < 8
+        and {"batch.global": plan["batch.global"] // count * 12}
+    )
 
 
 @feature(0.25)

@@ -208,8 +208,27 @@ def star_equals_switch(case):
         time = simulate(star.loaded, engine="analytical").step_time_s
         if _is_below(time, case.time, STAR):
             time = min(star.time, case.time)
-    if _differ(time, case.time, STAR):
+    if not _differ(time, case.time, STAR):
+        return
+    low, high = _star_exception(case)
+    if not low * (1 - STAR) <= time / case.time <= high * (1 + STAR):
         yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
+
+
+def _star_exception(case):
+    """The range of a star's time over the switch's, where messages contend."""
+    rows = case.json["parts" if is_collective(case.plan) else "messages"]
+    algorithms = {row["algorithm"] for row in rows}
+    low = high = 1.0
+    # Exception: trees, chains and their kin send pieces in rounds, and pieces of
+    # different hops meet on a cable. The switch prices a steady flow instead.
+    if algorithms & {"nvls-tree", "double-binary-tree", "chain", "hierarchical"}:
+        high = 2.5
+    # Exception: the stages of a pipeline push to the servers at different times. The
+    # switch takes them to contend, and the analytical engine on a star never does.
+    if "sharded" in algorithms and case.settings.parallelism.pipeline > 1:
+        low = 1 / case.settings.parallelism.pipeline
+    return low, high
 
 
 @law(TRAINING_LAWS)
