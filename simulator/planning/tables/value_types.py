@@ -9,15 +9,15 @@ from __future__ import annotations
 import math
 import operator
 import re
-from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
-from pydantic import GetCoreSchemaHandler, GetJsonSchemaHandler
-from pydantic_core import CoreSchema, core_schema
 from typing_extensions import override
 
-from rehearsal.topologies.units import UnitError, exact_quantity, parse_quantity
+from rehearsal.topologies.section import Parsed, Quantity, Refusal, quantity_of, shown
+from rehearsal.topologies.units import exact_quantity
+
+__all__ = ["Quantity", "shown"]  # declared below `simulator`, for profiles too
 
 Precision = Literal["fp16", "bf16", "fp32", "tf32", "fp8", "fixed16", "fixed8"]
 GradientPrecision = Literal["fp32", "fp16", "bf16", "fixed16", "fixed8"]
@@ -156,132 +156,7 @@ ELSEWHERE: dict[str, dict[str, str]] = {
     },
 }
 
-_EXAMPLES = {"s": "5 us", "B": "25 MB", "B/s": "200 Gbit/s", "W": "700 W"}
-_EXAMPLES |= {"kg": "56 g", "1": "0.4"}
 _BOUNDS = {"s": "< 60 s", "B": "< 80 GB", "1": "> 0.4"}
-_LONGEST_TEXT = 80
-
-
-def shown(value: object) -> str:
-    """Return `value` as TOML would write it, cut short where it is long."""
-    match value:
-        case bool():
-            return "true" if value else "false"
-        case int() if abs(value) > 10**20:
-            # str() of a huge integer is slow, and refused beyond 4300 digits.
-            digits = int(value.bit_length() * 0.30103) + 1
-            return f"a number of about {digits} digits"
-        case dict():
-            return "a table"
-        case list() | tuple():
-            return "an array"
-        case str():
-            text = repr(value)
-        case _:
-            text = str(value)
-    if len(text) <= _LONGEST_TEXT:
-        return text
-    return f"{text[: _LONGEST_TEXT // 2]}... ({len(text)} characters)"
-
-
-class Refusal(ValueError):  # noqa: N818 - says what it does
-    """A value that its key does not take; it becomes a `Fault` unchanged."""
-
-    def __init__(self, problem: str, remedy: str = "") -> None:
-        self.problem = problem
-        self.remedy = remedy
-        super().__init__(problem, remedy)
-
-
-def _parse(text: object, unit: str, example: str) -> float:
-    """SI value of `text`; messages end in `example`."""
-    example = f'"{example}"'
-    if not isinstance(text, str):
-        problem = f"takes text with a unit, got {shown(text)}"
-        raise Refusal(problem, f"write it in quotes, such as {example}")
-    if len(text) > _LONGEST_TEXT:
-        raise Refusal(f"{shown(text)} is no quantity", f"write such as {example}")
-    try:
-        return parse_quantity(text, unit)
-    except UnitError as error:
-        problem, comma, remedy = str(error).partition(", this takes ")
-        if comma:
-            raise Refusal(problem, f"this takes {remedy}") from None
-        problem, colon, remedy = problem.partition(": write ")
-        raise Refusal(problem, f"write {remedy}" if colon else "") from None
-
-
-class Parsed(ABC):
-    """Marks, in `Annotated`, a value that a file spells differently from its type."""
-
-    @abstractmethod
-    def parse(self, value: object, /) -> Any:
-        """Value that the file means, or a `Refusal`."""
-
-    def write(self, value: Any, /) -> Any:
-        """What `parse` reads back as the same value."""
-        return value
-
-    @abstractmethod
-    def schema(self) -> dict[str, Any]:
-        """JSON Schema of what the file has."""
-
-    def __get_pydantic_core_schema__(
-        self, source: type, handler: GetCoreSchemaHandler
-    ) -> CoreSchema:
-        """Have pydantic validate with `parse` and serialize with `write`."""
-        writer = core_schema.plain_serializer_function_ser_schema(
-            self.write, info_arg=False, when_used="unless-none"
-        )
-        return core_schema.no_info_plain_validator_function(
-            self.parse, serialization=writer
-        )
-
-    def __get_pydantic_json_schema__(
-        self, schema: CoreSchema, handler: GetJsonSchemaHandler
-    ) -> dict[str, Any]:
-        """Have pydantic describe the value with `schema`."""
-        return self.schema()
-
-
-@dataclass(frozen=True, slots=True)
-class Quantity(Parsed):
-    """Marks a float that text writes with a unit: `Annotated[float, Quantity("B")]`.
-
-    Fields:
-        unit: s, B, B/s, W, kg or 1.
-        is_positive: whether zero is refused.
-        at_most: the largest that is taken, with its unit; empty for any.
-    """
-
-    unit: str
-    is_positive: bool = True
-    at_most: str = ""
-
-    @override
-    def parse(self, text: object) -> float:
-        """SI value of `text`, such as '25 MB'."""
-        example = _EXAMPLES[self.unit]
-        value = _parse(text, self.unit, example)
-        if self.is_positive and value == 0:
-            raise Refusal(f"must be above zero, got {text!r}", f'such as "{example}"')
-        if self.at_most and value > parse_quantity(self.at_most, self.unit):
-            raise Refusal(f"must be at most {self.at_most}, got {text!r}")
-        return value
-
-    @override
-    def write(self, value: float) -> str:
-        """Text that `parse` reads back to the very same float."""
-        return exact_quantity(value, self.unit)
-
-    @override
-    def schema(self) -> dict[str, Any]:
-        """JSON Schema of the text."""
-        return {
-            "type": "string",
-            "pattern": _PATTERNS[self.unit],
-            "examples": [_EXAMPLES[self.unit]],
-        }
 
 
 _HOLDS = {
@@ -291,16 +166,6 @@ _HOLDS = {
     ">=": operator.ge,
 }
 _THRESHOLD = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
-_NUMBER = r"[0-9.]+([eE][+-]?[0-9]+)?\s*"
-_PREFIX = r"([kMGTPEZ]|[KMGTPE]i)?"
-_PATTERNS = {
-    "s": rf"^\s*{_NUMBER}(ns|us|µs|μs|ms|s|min|h|d)\s*$",
-    "B": rf"^\s*{_NUMBER}{_PREFIX}(B|bit)\s*$",
-    "B/s": rf"^\s*{_NUMBER}({_PREFIX}(B|bit)/s|[kMGTPEZ]?bps)\s*$",
-    "W": rf"^\s*{_NUMBER}[kMGTPEZ]?W\s*$",
-    "kg": rf"^\s*{_NUMBER}(g|kg|t)\s*$",
-    "1": rf"^\s*{_NUMBER}%?\s*$",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +213,7 @@ class Bound(Parsed):
             raise Refusal(problem, f'write one of <, <=, >, >= first: "{example}"')
         comparison = match[1]
         assert comparison in {"<", "<=", ">", ">="}
-        value = _parse(match[2], self.unit, example)
+        value = quantity_of(match[2], self.unit, example)
         if value > self.most:
             problem = f"{shown(text)} is {value:.0%}"
             raise Refusal(problem, f'write "{comparison} {match[2]} %" for per cent')
@@ -366,7 +231,7 @@ class Bound(Parsed):
     @override
     def schema(self) -> dict[str, Any]:
         """JSON Schema of the text."""
-        pattern = _PATTERNS[self.unit].removeprefix("^")
+        pattern = Quantity(self.unit).schema()["pattern"].removeprefix("^")
         return {
             "type": "string",
             "pattern": rf"^\s*(<=|>=|<|>){pattern}",
