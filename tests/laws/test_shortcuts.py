@@ -11,6 +11,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.batch import Splits, predict_batch
 from rehearsal.simulator.prediction.results.messages import rounds_messages
 from rehearsal.simulator.prediction.results.of_step import simulate_job
+from rehearsal.simulator.prediction.step import steady
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from tests.laws.small_plans import table
@@ -162,3 +163,22 @@ def test_closed_forms_count_every_reduction_of_a_pipeline(zero, overlap, microba
     # Closed forms are estimates, and their worst part is the fill of the pipeline.
     error = 0.2 if microbatches == 1 else 0.05
     assert estimate == pytest.approx(simulate(plan).step_time_s, rel=error)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("link", ["ethernet-10", "roce-100"])
+def test_a_growing_backlog_is_extrapolated_exactly(engine, link, monkeypatch):
+    monkeypatch.setattr(steady, "_MOST_OPS", 0)
+    plan = hsdp(24, link)
+    short, whole = simulate(plan, engine=engine), simulate_job(prepare(plan), engine, 0)
+    assert short.rounds.lag > 0
+    close = {"abs": ROUNDING * whole.step_time_s}
+    assert short.step_time_s == pytest.approx(whole.step_time_s, **close)
+    assert astuple(short.breakdown) == pytest.approx(astuple(whole.breakdown), **close)
+    assert (short.ledger, short.memory) == (whole.ledger, whole.memory)
+    total = sum(exposed(whole).values())
+    assert sum(exposed(short).values()) == pytest.approx(total, **close)
+
+
+def test_few_of_very_many_micro_batches_with_a_backlog_are_simulated():
+    assert simulate(hsdp(4096)).rounds.rest > 4000

@@ -38,12 +38,14 @@ class Rounds:
         one_more: with a round more.
         rest: rounds beyond those of `few` [1].
         windows: when one of them begins and ends on each rank of `one_more` [s].
+        lag: exposed communication that each of them adds to the end of the step [s].
     """
 
     few: Ran
     one_more: Ran
     rest: int
     windows: tuple[Window, ...] = ()
+    lag: float = 0.0
 
     def total(self, sums: Callable[[Job, Timeline], Mapping[K, Any]]) -> dict[K, Any]:
         """Sums over the long step; whole numbers stay whole.
@@ -87,7 +89,11 @@ def long_step(
         {}, {name: partial(_read, run_less, name) for name in (*known, *of_ops)}
     )
     rounds = Rounds(
-        (less, few), (steady.run.job, spans), steady.more + 1, steady.windows
+        (less, few),
+        (steady.run.job, spans),
+        steady.more + 1,
+        steady.windows,
+        steady.lag,
     )
     return (job, whole), rounds
 

@@ -141,7 +141,7 @@ def _breakdown(rounds: Rounds) -> Breakdown:
     parts, *others = breakdowns(spans, rounds.windows)
     if not others:
         return parts
-    further, more = others[0], rounds.rest - 1
+    further, more = _with_queue(others[0], rounds.lag), rounds.rest - 1
     names = [field.name for field in fields(Breakdown)]
     return Breakdown(*(getattr(parts, n) + more * getattr(further, n) for n in names))
 

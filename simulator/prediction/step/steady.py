@@ -9,7 +9,8 @@ period T later. A short step is simulated, and two moments are read from it:
 If D is at least 2 T after S, the state at D equals the state at D - T, so each further
 round adds exactly T. A stream whose backlog grows or shrinks has a period of its own
 and never passes this test. Then a longer step is tried, and finally the whole one. The
-result equals that of the whole step up to rounding.
+result equals that of the whole step up to rounding. For a very long step on one rank,
+`backlog.py` also covers a backlog that grows.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from rehearsal.simulator.engines.order import order_of
 from rehearsal.simulator.lowering.plan_schedule import rows_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
+from rehearsal.simulator.prediction.step.backlog import back_to_back, only_the_end_waits
 from rehearsal.simulator.prediction.step.job import (
     Job,
     ScheduledPlan,
@@ -42,6 +44,9 @@ from rehearsal.topologies.units import Ratio, Seconds
 _ROUNDING: Ratio = 1e-12  # of a step, in the time of each op
 _UNLIKE = (1, 12)  # micro-batches until rounds are alike; then four times as many
 _WORTH: Ratio = 0.7  # of all rounds: running more of them saves nothing
+# Ops of a step with a backlog that are simulated in full. Its streams drift against
+# each other, so only that divides the exposed time exactly among kinds of messages.
+_MOST_OPS = 100_000
 
 
 class Run(NamedTuple):
@@ -70,6 +75,7 @@ class Steady(NamedTuple):
         round_time: that each further round takes [s].
         more: rounds beyond those of `run` [1].
         windows: when such a round begins and ends on each rank [s].
+        lag: the part of `round_time` beyond these, by which a backlog grows [s].
     """
 
     run: Run
@@ -77,6 +83,7 @@ class Steady(NamedTuple):
     round_time: Seconds
     more: int
     windows: tuple[Window, ...]
+    lag: Seconds = 0.0
 
     @property
     def time(self) -> Seconds:
@@ -115,8 +122,10 @@ def few_rounds(
     for less, short, more in short_steps(base):
         found = run(priced(short, seed=seed))
         period = _period(found, less)
+        if period is None and _may_extrapolate_backlog(found, base.plan):
+            period = _backlog_period(found, less)
         if period is not None:
-            return Steady(found, less, period.time, more, period.windows)
+            return Steady(found, less, period.time, more, period.windows, period.lag)
     return None
 
 
@@ -188,6 +197,7 @@ class _Period(NamedTuple):
 
     time: Seconds
     windows: tuple[Window, ...]
+    lag: Seconds = 0.0  # see `Steady`
 
 
 class _Repeats(NamedTuple):
@@ -257,6 +267,51 @@ def _all_repeats(run: Run, less: ScheduledPlan) -> list[_Repeats]:
         ranks = [each for each in found if each is not None]
         known[passes] = ranks if len(ranks) == len(found) else []
     return known[passes]
+
+
+def _may_extrapolate_backlog(short: Run, plan: Plan) -> bool:
+    """Whether a step has one rank, contends for no link, and is too long to run."""
+    job = short.job
+    if len(job.workload.roles) > 1 or job.routed is not None:
+        return False
+    microbatches = sum(action.kind == "F" for action in job.rows[0])
+    return len(job.workload.ops) * plan.num_microbatches > _MOST_OPS * microbatches
+
+
+def _backlog_period(run: Run, less: ScheduledPlan) -> _Period | None:
+    """The period of the one stream that falls behind, if the run proves it."""
+    graph, times = run.graph, run.times
+    rank = _repeats(run, 0, len(run.job.rows[0]) - len(less.rows[0]))
+    if rank is None:
+        return None
+    rounding = _ROUNDING * max(times.end)
+    drain = _first_ready(run, rank, rank.last + rank.length)
+    window = _last_round(run, rank, drain + rounding)
+    if window is None:
+        return None
+    time = window[1] - window[0]
+    drain = min(drain, time + _first_ready(run, rank, rank.last))
+    ops, last_round = run.job.workload.ops, range(rank.last, rank.last + rank.length)
+    name = ops[max(last_round, key=times.end.__getitem__)].stream
+    stream = [index for index, op in enumerate(ops) if op.stream == name]
+    queue = back_to_back(graph, times, stream, drain - 2 * time, rounding)
+    sent = [index for index in last_round if ops[index].stream == name]
+    period = sum(graph.busy[index] for index in sent)
+    window = _last_round(run, rank, drain + rounding)
+    is_message = order_of(run.job.workload).is_message
+    if window is None or period <= time or sent[-1] not in queue:
+        return None
+    # The other streams are tested as if the lagging one had ended at the start.
+    others = replace(times, ready=list(times.ready), end=list(times.end))
+    for index in stream:
+        others.ready[index] = others.end[index] = -inf
+    is_proven = (
+        all(is_message[index] for index in queue)
+        and _is_periodic(run._replace(times=others), rank, time, drain, rounding)
+        and _is_host_steady(run, rank, time, rounding)
+        and only_the_end_waits(graph, times, queue, rank.last, period - time)
+    )
+    return _Period(period, (window,), period - time) if is_proven else None
 
 
 def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
