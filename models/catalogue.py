@@ -5,23 +5,25 @@
                   "vocabulary": 1000})
     build("mine", {"family": "mlp", "widths": [784, 512, 10]})
 
-A name is a published model or a family; a family wants all its dimensions. What is no
-transformer is imported when a plan names it.
+A name is a published model or a family; a family wants all its dimensions.
 """
-
-# ruff: noqa: PLC0415 - see above
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import Literal, get_args
 
+from rehearsal.models.convolutional.joined_norms import with_joined_norms
 from rehearsal.models.kernel_names import CELL_KERNELS, NORM_KERNELS, NormKernels
+from rehearsal.models.lstm import LstmShape, lstm, with_cells
+from rehearsal.models.mlp import mlp
 from rehearsal.models.model import Model
+from rehearsal.models.networks import NETWORKS
 from rehearsal.models.overrides import integer, refuse_unknown, require
 from rehearsal.models.published import PUBLISHED
+from rehearsal.models.recommendation import with_own_kernel
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import transformer
 from rehearsal.models.transformer_overrides import (
@@ -30,9 +32,6 @@ from rehearsal.models.transformer_overrides import (
     replaced_shape,
 )
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
-
-if TYPE_CHECKING:
-    from rehearsal.models.networks import Network
 
 MLP_KEYS = ("widths",)
 LSTM_KEYS = ("layers", "hidden", "sequence_length", "vocabulary")
@@ -79,19 +78,12 @@ class Description:
 
 def names() -> tuple[str, ...]:
     """Published names that `build` knows; families are in `FAMILIES`."""
-    return (*_networks(), *_TRANSFORMERS)
+    return (*NETWORKS, *_TRANSFORMERS)
 
 
 def is_published(name: str) -> bool:
     """Whether `build` knows the name, and it is no family."""
-    return name in _TRANSFORMERS or name in _networks()
-
-
-def _networks() -> Mapping[str, Network]:
-    """Published networks that are no transformers."""
-    from rehearsal.models.networks import NETWORKS
-
-    return NETWORKS
+    return name in _TRANSFORMERS or name in NETWORKS
 
 
 def build(name: str, overrides: Mapping[str, object] | None = None) -> Model:
@@ -115,9 +107,9 @@ def build(name: str, overrides: Mapping[str, object] | None = None) -> Model:
     if name in _TRANSFORMERS:
         shape = replaced_shape(name, _TRANSFORMERS[name].shape, changes)
         return transformer(name, shape)
-    if name not in _networks():
+    if name not in NETWORKS:
         raise UnknownModel(_unknown(name))
-    network, kernels = _networks()[name], changes.pop("kernels", None)
+    network, kernels = NETWORKS[name], changes.pop("kernels", None)
     refuse_unknown(name, changes, allowed=network.overrides)
     model = network.build(**{key: integer(key, changes[key]) for key in changes})
     return model if kernels is None else _with_kernels(model, kernels)
@@ -130,7 +122,7 @@ def describe(name: str) -> Description:
         family: str = _TRANSFORMERS[name].shape.family
         source = _TRANSFORMERS[name].source
     else:
-        family, source = model.family, _networks()[name].source
+        family, source = model.family, NETWORKS[name].source
     return Description(
         name=name,
         family=family,
@@ -147,22 +139,16 @@ def _with_kernels(model: Model, kernels: object) -> Model:
         if kernels not in CELL_KERNELS:
             known = ", ".join(CELL_KERNELS)
             raise ValueError(f"kernels: a recurrent network takes {known}")
-        from rehearsal.models.lstm import with_cells
-
         return with_cells(model, kernels)
     if model.family == "recommendation":
         if kernels != "library":
             raise ValueError("kernels: a recommendation model takes library")
-        from rehearsal.models.recommendation import with_own_kernel
-
         return with_own_kernel(model)
     if model.family != "convolutional":
         raise ValueError(f"kernels: {model.name} has no choice of kernels")
     if kernels not in NORM_KERNELS:
         known = ", ".join(NORM_KERNELS)
         raise ValueError(f"kernels: a convolutional network takes {known}")
-    from rehearsal.models.convolutional.joined_norms import with_joined_norms
-
     return with_joined_norms(model, kernels)
 
 
@@ -173,15 +159,11 @@ def _free(name: str, family: object, changes: dict[str, object]) -> Model:
     if family == "mlp":
         refuse_unknown("mlp", changes, allowed=MLP_KEYS)
         require("mlp", changes, MLP_KEYS)
-        from rehearsal.models.mlp import mlp
-
         return mlp(_widths(changes["widths"]), name)
     if family == "lstm":
         kernels = changes.pop("kernels", None)
         refuse_unknown("lstm", changes, allowed=LSTM_KEYS)
         require("lstm", changes, LSTM_KEYS)
-        from rehearsal.models.lstm import LstmShape, lstm
-
         layers, hidden, steps, vocabulary = (
             integer(key, changes[key]) for key in LSTM_KEYS
         )

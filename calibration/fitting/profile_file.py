@@ -1,53 +1,23 @@
-"""The command of `profile.py`, and the profile file that it writes."""
+"""A fit as the text of a profile file, and as a summary for the terminal."""
 
 from __future__ import annotations
 
-import sys
 import tomllib
-from collections.abc import Sequence
-from datetime import UTC, datetime
 from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from platform import python_version
 
-import click
 import numpy as np
 
-from rehearsal.calibration.fitting.declaration import Declaration, declared_names
-from rehearsal.calibration.fitting.profile import Fit, fit_named
+from rehearsal.calibration.fitting.declaration import Declaration
+from rehearsal.calibration.fitting.profile_fit import Fit
 from rehearsal.calibration.fitting.repricing import unit_of
-from rehearsal.calibration.program import run_program
-from rehearsal.simulator.cli.options import FILE
 from rehearsal.simulator.planning.text.dumping import Matrix, to_toml
-from rehearsal.simulator.process.writing import write_text
-from rehearsal.topologies.profile_file import PROFILES, parse_profile
+from rehearsal.topologies.profile_file import parse_profile
 from rehearsal.topologies.units import format_quantity
 
 PROGRAM = "python -m rehearsal.calibration.fitting.profile"
 _DIGITS = 4
 _MANY = 3  # tables, whose names are then only in the record of the fit
-
-
-def run(arguments: Sequence[str]) -> int:
-    """Run the command line and return the exit code."""
-    return run_program(_fit, arguments)
-
-
-@click.command("fitting.profile", epilog=f"NAME: {', '.join(declared_names())}")
-@click.argument("name")
-@click.option("--output", type=FILE, help="Write here, not to topologies/profiles.")
-@click.option("--dry-run", is_flag=True, help="Print the profile, write nothing.")
-def _fit(name: str, output: Path | None, dry_run: bool) -> None:
-    """Fit a profile's constants to published step times."""
-    fitted = fit_named(name)
-    text = profile_text(fitted, datetime.now(tz=UTC).date().isoformat())
-    sys.stderr.write(summary(fitted))
-    if dry_run:
-        sys.stdout.write(text)
-        return
-    path = output or PROFILES / f"{fitted.declaration.profile}.toml"
-    write_text(path, text)
-    sys.stderr.write(f"wrote {path}\n")
 
 
 def summary(fitted: Fit) -> str:

@@ -13,6 +13,7 @@ import click
 
 from rehearsal.simulator.cli.options import FILE, check_outputs, debug_option
 from rehearsal.simulator.cli.plans_and_results import announced, say
+from rehearsal.simulator.errors import MissingOptional
 
 
 @click.command()
@@ -93,8 +94,6 @@ def calibrate(
         raise click.UsageError("--set goes with --from-nccl-tests")
     out = out or Path("machine.toml")
     if find_spec("torch") is None:
-        from rehearsal.simulator.errors import MissingOptional  # noqa: PLC0415 - see options
-
         raise MissingOptional("torch, which computes,", "pip install torch")
     # By name: imports run one way, and calibration is the last.
     measure = import_module("rehearsal.calibration.machine.calibrate").calibrate

@@ -18,14 +18,7 @@ from rehearsal.simulator.cli.real import run, validate
 from rehearsal.simulator.cli.scale import scale
 from rehearsal.simulator.cli.score import score
 from rehearsal.simulator.cli.search import search
-
-
-def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
-    if wanted and not ctx.resilient_parsing:
-        from rehearsal.simulator.version import version_shown  # noqa: PLC0415 - rarely asked
-
-        click.echo(f"simulate {version_shown()}")
-        ctx.exit()
+from rehearsal.simulator.version import VERSION
 
 
 @click.group(
@@ -48,14 +41,7 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     ],
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-@click.option(
-    "--version",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_version,
-    help="Show the version and exit.",
-)
+@click.version_option(VERSION, message="simulate %(version)s")
 def cli() -> None:
     """Predict what a distributed training plan costs on a cluster.
 

@@ -13,9 +13,7 @@ from contextlib import contextmanager
 from threading import current_thread, main_thread
 from types import FrameType
 
-from rehearsal.simulator.cli import INTERRUPTED
-
-_BASE = INTERRUPTED - signal.SIGINT
+_BASE = 128  # shells add the number of the signal that ended a program
 
 
 class Endings:
@@ -31,7 +29,7 @@ class Endings:
     @property
     def exit_code(self) -> int:
         """Code that shells report of a program that the signal ended."""
-        return INTERRUPTED if self.number is None else _BASE + self.number
+        return _BASE + (self.number or signal.SIGINT)
 
     def interrupt(self, number: int, _: FrameType | None) -> None:
         """Interrupt the program, once: a closed terminal sends several signals."""

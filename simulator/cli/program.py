@@ -18,7 +18,7 @@ from rehearsal.simulator.cli.endings import Endings, listening
 from rehearsal.simulator.cli.plans_and_results import say
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.output.reporting.plain import write_plainly
-from rehearsal.simulator.version import version_shown
+from rehearsal.simulator.version import VERSION
 
 
 def run_program(arguments: Sequence[str]) -> NoReturn:
@@ -80,6 +80,6 @@ def _explained(error: Exception, words: Sequence[str]) -> int:
     say(
         f"internal error: {type(error).__name__}: {error}\n"
         f"Please report it with this command and version: {command} "
-        f"({version_shown()}); --debug shows the traceback"
+        f"({VERSION}); --debug shows the traceback"
     )
     return RehearsalError.exit_code

@@ -8,7 +8,13 @@ from pathlib import Path
 
 from rehearsal.models import catalogue as networks
 from rehearsal.models.adapters import with_adapters
+from rehearsal.models.convolutional.joined_norms import (
+    with_joined_norms,
+    with_norms_in_convolutions,
+)
 from rehearsal.models.flash_attention import FlashAttention
+from rehearsal.models.huggingface import build_from_config
+from rehearsal.models.lstm import with_cells
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import (
@@ -65,8 +71,6 @@ def _whole(section: ModelSection, config: str) -> Model:
     dimensions = {name: getattr(section, name) for name in _DIMENSIONS}
     given = {name: value for name, value in dimensions.items() if value is not None}
     if section.file is not None:
-        from rehearsal.models.huggingface import build_from_config  # noqa: PLC0415 - rarely needed
-
         return build_from_config(config, given, Path(section.file).name)
     name = section.name or section.family
     assert name is not None
@@ -87,19 +91,12 @@ def with_usual_kernels(
     Gaudi do it for all. A stack of recurrent layers is run by cuDNN on a GPU.
     """
     if model.family == "lstm" and section.kernels is None:
-        from rehearsal.models.lstm import with_cells  # noqa: PLC0415 - only they need it
-
         named = catalogue.device(device)
         is_gpu = not (named.is_processor or named.has_compiler)
         return with_cells(model, None, stages) if is_gpu else model
     if model.family != "convolutional":
         return model
     if section.kernels in {None, "compiled"} and catalogue.device(device).has_compiler:
-        from rehearsal.models.convolutional.joined_norms import (  # noqa: PLC0415 - only they need it
-            with_joined_norms,
-            with_norms_in_convolutions,
-        )
-
         if section.kernels is None:
             model = with_joined_norms(model, "compiled")
         return with_norms_in_convolutions(model)
@@ -109,8 +106,6 @@ def with_usual_kernels(
         or training.precision not in {"fp16", "bf16"}
     ):
         return model
-    from rehearsal.models.convolutional.joined_norms import with_joined_norms  # noqa: PLC0415 - only they need it
-
     return with_joined_norms(model, "fused-norm")
 
 

@@ -22,6 +22,7 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     minimum,
     where,
 )
+from rehearsal.simulator.pricing.mpi import mpi_algorithm
 from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
 from rehearsal.simulator.pricing.nccl.model import (
     PASSES,
@@ -173,8 +174,6 @@ def _by_rules(
     pattern: Pattern, size: Bytes, group: Group, allowed: Allowed
 ) -> list[Way]:
     """Ways of the algorithm that MPI's rules name, for one plan or each of many."""
-    from rehearsal.simulator.pricing.mpi import mpi_algorithm  # noqa: PLC0415 - few plans
-
     names: Any = None
     if is_number(size) and is_number(group.num_ranks) and is_number(group.num_nodes):
         names = mpi_algorithm(

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from shutil import get_terminal_size
 from typing import Self, TextIO
 
 from rehearsal.topologies.units import Seconds, format_quantity
@@ -86,8 +87,6 @@ class Progress:
 
     def _write(self, line: str) -> None:
         """Write over the line before, of which nothing may remain."""
-        from shutil import get_terminal_size  # noqa: PLC0415 - few commands take so long
-
         columns = get_terminal_size(_FALLBACK).columns
         line = line[: columns - 1]  # a line that wraps cannot be rewritten
         self._stream.write(f"\r{line.ljust(self._width)}")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from rehearsal.topologies.node_files.inside import Inside, NodeFileError
 from rehearsal.topologies.node_files.matrix import read_matrix
+from rehearsal.topologies.node_files.nccl import read_xml
 from rehearsal.topologies.text_files import decoded, read_bytes
 
 _LARGEST = "1 MB"
@@ -34,6 +35,4 @@ def read_node(path: str) -> Inside:
 def _read(text: str) -> Inside:
     if not text.lstrip().startswith("<"):
         return read_matrix(text)
-    from rehearsal.topologies.node_files.nccl import read_xml  # noqa: PLC0415 - seldom
-
     return read_xml(text)

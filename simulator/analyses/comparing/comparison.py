@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
+from rehearsal.simulator.analyses.comparing.table import html_report, text_report
 from rehearsal.simulator.output.reporting.frames import Tabular
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Bytes, Count, Joules, Seconds
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-
-    from rehearsal.simulator.prediction.budget.cost import RunCost
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,15 +113,11 @@ class Comparison(Tabular):
         """
         if self.first.run is None or self.second.run is None:
             return None
-        from rehearsal.simulator.prediction.budget.cost import run_cost  # noqa: PLC0415 - only with runs
-
         before = run_cost(self.first, self.before.step_time_s)
         return before, run_cost(self.second, self.after.step_time_s)
 
     def text(self) -> str:
         """Both plans, and a table of what each difference moved."""
-        from rehearsal.simulator.analyses.comparing.table import text_report  # noqa: PLC0415 - reads this
-
         return text_report(self)
 
     @property
@@ -175,8 +171,6 @@ class Comparison(Tabular):
 
     def _repr_html_(self) -> str:
         """Table for a notebook."""
-        from rehearsal.simulator.analyses.comparing.table import html_report  # noqa: PLC0415 - reads this
-
         return html_report(self)
 
 

@@ -215,3 +215,8 @@ def _is_like(point: Point, measures: Measures) -> bool:
 def _others(point: Point) -> dict[str, Any]:
     """Settings of a point beside the number of devices."""
     return {k: v for k, v in point.settings.items() if k not in SIZES}
+
+
+def name_of(plan: Plan) -> str:
+    """Title of a plan, or the name of its model."""
+    return plan.title or plan.build_model().name

@@ -14,8 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling
-from rehearsal.simulator.analyses.scaling.study import name_of
+from rehearsal.simulator.analyses.scaling.curve import Scaling, name_of
 from rehearsal.simulator.output.plot.style import FAINT, INK
 from rehearsal.simulator.prediction.sweeping.points import short_names
 from rehearsal.topologies.units import number_in

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.curve import Scaling
+from rehearsal.simulator.analyses.scaling.curve import Scaling, name_of
 from rehearsal.simulator.analyses.scaling.sweep import Over, scale
 from rehearsal.simulator.output.reporting.frames import Tabular
 from rehearsal.simulator.output.reporting.plain import csv_text
@@ -82,11 +82,6 @@ class Study(Tabular):
     def _repr_html_(self) -> str:
         """Tables and answers for a notebook."""
         return "".join(scaling._repr_html_() for scaling in self.scalings)
-
-
-def name_of(plan: Plan) -> str:
-    """Title of a plan, or the name of its model."""
-    return plan.title or plan.build_model().name
 
 
 def study(  # noqa: PLR0913 - as `scale`

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,8 +40,6 @@ class Imported:
         Raises:
             PlanError: it does not run as it is.
         """
-        import tomllib  # noqa: PLC0415 - most want the text
-
         if self.faults:
             raise PlanError(self.faults)
         return Plan.from_mapping(tomllib.loads(self.text))

@@ -13,8 +13,6 @@ divided-states      they reduce gradients into parts, and gather parameters (ZeR
 ==================  ==================================================================
 """
 
-# ruff: noqa: PLC0415 - see `scheme_of`
-
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping
@@ -23,8 +21,18 @@ from typing import TYPE_CHECKING, Protocol
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.pipeline import Passes, Step
 from rehearsal.simulator.lowering.replicas.all_reduce import AllReduce
+from rehearsal.simulator.lowering.replicas.compressed_sums import (
+    CompressedSums,
+    is_compressed,
+)
+from rehearsal.simulator.lowering.replicas.divided_states import DividedStates
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
+from rehearsal.simulator.lowering.replicas.parameter_servers import (
+    ParameterServers,
+    is_served,
+)
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
+from rehearsal.simulator.lowering.replicas.state_owners import StateOwners, has_owners
 from rehearsal.simulator.lowering.replicas.states import States
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage
@@ -92,34 +100,16 @@ class Scheme(Protocol):
 
 
 def scheme_of(plan: Plan) -> Scheme:
-    """Scheme by which the replicas of a plan agree; only that one is imported."""
-    if plan.synchronization.scheme == "parameter-server":
-        from rehearsal.simulator.lowering.replicas.parameter_servers import (
-            ParameterServers,
-            is_served,
-        )
-
-        if is_served(plan):
-            return ParameterServers(plan)
+    """Scheme by which the replicas of a plan agree."""
+    if plan.synchronization.scheme == "parameter-server" and is_served(plan):
+        return ParameterServers(plan)
     whole: AllReduce | StateOwners = AllReduce(plan)
     if rule := sharding_of(plan):
-        from rehearsal.simulator.lowering.replicas.divided_states import DividedStates
-        from rehearsal.simulator.lowering.replicas.state_owners import (
-            StateOwners,
-            has_owners,
-        )
-
         if not has_owners(plan):
             return DividedStates(plan, rule)
         whole = StateOwners(plan, rule)
-    if plan.synchronization.compression is not None:
-        from rehearsal.simulator.lowering.replicas.compressed_sums import (
-            CompressedSums,
-            is_compressed,
-        )
-
-        if is_compressed(plan):
-            return CompressedSums(plan, whole)
+    if plan.synchronization.compression is not None and is_compressed(plan):
+        return CompressedSums(plan, whole)
     return whole
 
 

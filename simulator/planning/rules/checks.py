@@ -19,6 +19,7 @@ from rehearsal.simulator.planning.rules.compression import (
 from rehearsal.simulator.planning.rules.layers import layer_faults
 from rehearsal.simulator.planning.rules.model import model_faults
 from rehearsal.simulator.planning.rules.node import order_faults
+from rehearsal.simulator.planning.rules.node_file import node_file_faults
 from rehearsal.simulator.planning.rules.number_formats import (
     fixed_point_faults,
     precision_faults,
@@ -31,6 +32,7 @@ from rehearsal.simulator.planning.rules.pipeline import (
     sending_faults,
     stage_faults,
 )
+from rehearsal.simulator.planning.rules.run import run_faults
 from rehearsal.simulator.planning.rules.servers import host_faults, server_faults
 from rehearsal.simulator.planning.rules.sharding import (
     frozen_faults,
@@ -91,15 +93,15 @@ def faults_between(sections: Mapping[str, Section | str]) -> list[Fault]:
     there = Sections(**known)  # type: ignore[arg-type]  # by name
     found: list[Fault] = []
     if there.run:
-        from rehearsal.simulator.planning.rules.run import run_faults  # noqa: PLC0415 - few plans need it
-
         found += run_faults(there.run)
-    if there.cluster and there.cluster.topology_file is not None:
-        from rehearsal.simulator.planning.rules.node_file import node_file_faults  # noqa: PLC0415 - same
-
-        if wrong := list(node_file_faults(there.cluster)):
-            found += [*cluster_faults(there.cluster), *wrong]
-            there = there._replace(cluster=None)  # whose size is not known
+    cluster = there.cluster
+    if (
+        cluster
+        and cluster.topology_file is not None
+        and (wrong := list(node_file_faults(cluster)))
+    ):
+        found += [*cluster_faults(cluster), *wrong]
+        there = there._replace(cluster=None)  # whose size is not known
     return [*found, *_faults(there)]
 
 

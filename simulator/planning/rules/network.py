@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from inspect import Parameter
 from math import ceil
 from pathlib import Path
 from typing import Any
@@ -113,8 +114,6 @@ def _foreign(network: NetworkSection) -> Iterator[Fault]:
 
 def _missing(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
     """Parameters that neither stand in the plan nor follow from the nodes."""
-    from inspect import Parameter
-
     family = family_of(network)
     have = completed(cluster, network)
     for name, default in _takes(family).items():

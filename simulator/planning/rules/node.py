@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from inspect import Parameter
 
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.rules.network import said
@@ -36,8 +37,6 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
     names = [n for n in type(node).model_fields if getattr(node, n) is not None]
     if names == ["topology"] and node.topology == "switch":
         return
-    from inspect import Parameter
-
     from rehearsal.topologies.graphs.families import NODES, node_parameters_of
 
     takes = {

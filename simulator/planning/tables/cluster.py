@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 from typing_extensions import override
 
+from rehearsal.simulator.planning.node_file import read_node_file
 from rehearsal.simulator.planning.tables.network_value_types import (
     AdaptersOn,
     Cable,
@@ -30,6 +31,7 @@ from rehearsal.simulator.planning.tables.section import (
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, Quantity
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.device_file import UnknownName
+from rehearsal.topologies.node_files.inside import NodeFileError
 
 if TYPE_CHECKING:
     from typing import Self
@@ -387,8 +389,6 @@ class ClusterSection(SettledSection):
         """What the file of a node says; None also where the rules refuse it."""
         if self.topology_file is None:
             return None
-        from rehearsal.topologies.node_files.inside import NodeFileError  # noqa: PLC0415 - few plans need it
-
         try:
             return self.read_topology_file()
         except (UnknownName, NodeFileError):
@@ -403,8 +403,6 @@ class ClusterSection(SettledSection):
         """
         if self.topology_file is None:
             return None
-        from rehearsal.simulator.planning.node_file import read_node_file  # noqa: PLC0415 - same
-
         return read_node_file(self.topology_file, self.device, self.fabric)
 
     def _take_adapters(self, network: NetworkSection, file: NodeFile) -> None:

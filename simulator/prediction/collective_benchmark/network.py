@@ -33,6 +33,7 @@ from rehearsal.simulator.prediction.collective_benchmark.parts import (
     asked,
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.prediction.contention import simulate_row
 from rehearsal.simulator.prediction.results.links import (
     approximation,
     busiest_of,
@@ -225,8 +226,6 @@ def _times(
     calls, background = plan.collective.calls, plan.cluster.background
     if not background:
         return [calls * traffic.isolated_time() for traffic in row]
-    from rehearsal.simulator.prediction.contention import simulate_row  # noqa: PLC0415 - SimPy
-
     every = [traffic for traffic in row for _ in range(calls)]
     end = simulate_row(every, background, builder)
     return [

@@ -8,18 +8,20 @@ Limits: bytes are those of the step itself, without what others send over the li
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import Router, Traffic
-from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.topologies.graphs.arrays import Floats
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
+
+if TYPE_CHECKING:
+    from rehearsal.simulator.prediction.results.prediction import Prediction
 
 
 class BusyLink(NamedTuple):

@@ -9,8 +9,7 @@ import simpy
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.shared_routes import shared_routes
-from rehearsal.simulator.prediction.runs.node_links import NodeLinks
-from rehearsal.simulator.prediction.runs.node_messages import Messages
+from rehearsal.simulator.prediction.runs.node_links import Messages, NodeLinks
 from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.topologies.units import Bytes, Seconds
 

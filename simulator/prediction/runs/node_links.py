@@ -6,6 +6,7 @@ Loaded only for such plans; all of this is NumPy.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,7 +16,6 @@ from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.machine_graph import Rates, build_wiring
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.prediction.runs.node_messages import Messages
 from rehearsal.simulator.pricing.link_fits import adapter_rate, connection_rate
 from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
 from rehearsal.topologies.graphs.figures import oversubscription
@@ -28,6 +28,39 @@ from rehearsal.topologies.units import BytesPerSecond, Seconds
 
 _PAIRS = 1 << 14  # routed at once, to bound memory
 _SAME = 1 + 1e-9  # ratio of rates that rounding leaves
+
+
+class Messages(NamedTuple):
+    """Messages between nodes, in groups that are on their way together.
+
+    Fields:
+        group: of each message.
+        sender, receiver: its nodes.
+        share: of the bytes of its group [1].
+    """
+
+    group: Integers
+    sender: Integers
+    receiver: Integers
+    share: Floats
+
+    @property
+    def back(self) -> Messages:
+        """The same messages from the receivers to the senders."""
+        return self._replace(sender=self.receiver, receiver=self.sender)
+
+    def and_back(self, groups: int) -> Messages:
+        """These messages, and behind their groups those back."""
+        return Messages(
+            np.append(self.group, self.group + groups),
+            np.append(self.sender, self.receiver),
+            np.append(self.receiver, self.sender),
+            np.append(self.share, self.share),
+        )
+
+    def of_first(self) -> Messages:
+        """Messages of the first group only."""
+        return Messages(*(values[self.group == 0] for values in self))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

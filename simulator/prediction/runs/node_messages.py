@@ -3,47 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
 
 from rehearsal.simulator.prediction.runs.neighbors import Graph
+from rehearsal.simulator.prediction.runs.node_links import Messages
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.pricing.servers import assigned, server_nodes, variables
 from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
-
-
-class Messages(NamedTuple):
-    """Messages between nodes, in groups that are on their way together.
-
-    Fields:
-        group: of each message.
-        sender, receiver: its nodes.
-        share: of the bytes of its group [1].
-    """
-
-    group: Integers
-    sender: Integers
-    receiver: Integers
-    share: Floats
-
-    @property
-    def back(self) -> Messages:
-        """The same messages from the receivers to the senders."""
-        return self._replace(sender=self.receiver, receiver=self.sender)
-
-    def and_back(self, groups: int) -> Messages:
-        """These messages, and behind their groups those back."""
-        return Messages(
-            np.append(self.group, self.group + groups),
-            np.append(self.sender, self.receiver),
-            np.append(self.receiver, self.sender),
-            np.append(self.share, self.share),
-        )
-
-    def of_first(self) -> Messages:
-        """Messages of the first group only."""
-        return Messages(*(values[self.group == 0] for values in self))
 
 
 def server_messages(setting: Setting) -> Messages:

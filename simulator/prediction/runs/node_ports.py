@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.prediction.runs.node_messages import Messages
+from rehearsal.simulator.prediction.runs.node_links import Messages
 from rehearsal.topologies.graphs.arrays import Floats, sums
 from rehearsal.topologies.units import BytesPerSecond, Seconds
 

@@ -10,8 +10,8 @@ send over them meanwhile.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.node_devices import (
     EVEN,
@@ -26,28 +26,13 @@ from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.results.of_step import predict_step, simulate_job
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.runs.step_times import own_time
+from rehearsal.simulator.prediction.runs.worker_places import OwnStep, placed_steps
 from rehearsal.simulator.prediction.step.job import plan_profile, prepare
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
-if TYPE_CHECKING:
-    from rehearsal.simulator.engines.mapping.routing import Place
-
 _INSIDE_WORKERS = {"algorithm", "overlap", "bucket"}
 _OF_ADAPTERS = frozenset({"link", "adapters_per_node", "bandwidth", "latency"})
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class OwnStep:
-    """What a worker does in a step.
-
-    Fields:
-        plan: of the worker alone.
-        place: of its devices on the network of all; None for a network of its own.
-    """
-
-    plan: Plan
-    place: Place | None = None
 
 
 class Predictor(NamedTuple):
@@ -97,8 +82,6 @@ def separate_steps(
     network = plan.cluster.network
     if workers.nodes == 1 or network is None or network.topology == "switch":
         return [OwnStep(alone)] * workers.count
-    from rehearsal.simulator.prediction.runs.worker_places import placed_steps  # noqa: PLC0415 - NumPy
-
     cluster = plan.build_cluster()
     profile = how.profile or plan_profile(plan, cluster)
     return placed_steps(plan, alone, cluster, profile, how.seed)

@@ -26,7 +26,10 @@ from rehearsal.simulator.cost_models.formulas.servers import (
 )
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port
+from rehearsal.simulator.engines.network.shared_routes import shared_routes
 from rehearsal.simulator.lowering.formats import optimizer_bytes
+from rehearsal.simulator.prediction.runs.node_messages import server_messages
+from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.simulator.pricing import link_fits
@@ -165,10 +168,6 @@ def _flows(clock: Clock, setting: Setting) -> tuple[_Carrier, Sequence[_Way]]:
     if links is None and are_alike:
         flows = EqualFlows(clock, ports(setting))
         return flows, [_Way(_PUSH, _PULL, 0.0)] * count
-    from rehearsal.simulator.engines.network.shared_routes import shared_routes  # noqa: PLC0415 - NumPy
-    from rehearsal.simulator.prediction.runs.node_messages import server_messages  # noqa: PLC0415 - same
-    from rehearsal.simulator.prediction.runs.node_ports import NodePorts  # noqa: PLC0415 - same
-
     pushes = server_messages(setting)
     if links is not None and links.is_switch and are_alike:
         first = pushes.of_first()

@@ -19,6 +19,7 @@ from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.memory.parts import Peak
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.runs.link_use import link_use
 from rehearsal.simulator.prediction.runs.own_steps import (
     Predictor,
     common_steps,
@@ -186,8 +187,6 @@ def _link_use(
     """What workers put on the links of the plan's graph, if it has one."""
     if setting.links is None or not setting.keys.spec.is_relaxed:
         return None  # what it sums is part of a step
-    from rehearsal.simulator.prediction.runs.link_use import link_use  # noqa: PLC0415 - NumPy
-
     return link_use(setting, scheme, setting.links, paces)
 
 

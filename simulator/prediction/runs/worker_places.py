@@ -1,18 +1,16 @@
-"""Workers of several nodes on the plan's own graph of links.
-
-Loaded only for such plans; all of this is NumPy.
-"""
+"""Placement of multi-node workers on the plan's network graph."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 import numpy as np
 
 from rehearsal.simulator.engines.mapping.rings import Places
-from rehearsal.simulator.engines.mapping.routing import plan_place
+from rehearsal.simulator.engines.mapping.routing import Place, plan_place
 from rehearsal.simulator.engines.network import Router
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.runs.own_steps import OwnStep
 from rehearsal.topologies.graphs.loads import link_loads
 from rehearsal.topologies.graphs.network import CutError
 from rehearsal.topologies.graphs.wiring import Wiring
@@ -21,6 +19,19 @@ from rehearsal.topologies.machine import Machine
 from rehearsal.topologies.profile import Profile
 
 _DIGITS = 9  # in which equal loads agree, in whatever order they were added
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class OwnStep:
+    """What a worker does in a step.
+
+    Fields:
+        plan: of the worker alone.
+        place: of its devices on the network of all; None for a network of its own.
+    """
+
+    plan: Plan
+    place: Place | None = None
 
 
 def placed_steps(

@@ -21,7 +21,10 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.neighbors import linked
+from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages
+from rehearsal.simulator.prediction.runs.node_ports import NodePorts
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.gossip import (
     gossip_graph,
@@ -157,10 +160,6 @@ class AmongNeighbors:
 
     def __init__(self, run: Run) -> None:
         """Begin with idle links, or ports of a switch."""
-        from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages  # noqa: PLC0415 - same
-        from rehearsal.simulator.prediction.runs.node_ports import NodePorts  # noqa: PLC0415 - same
-
         setting, count = run.setting, run.setting.workers.count
         self._run, self._setting = run, setting
         self._graph = linked(gossip_graph(setting))
