@@ -14,7 +14,6 @@ set by hand (K40). Absent `num_units` become 0.
 
 from __future__ import annotations
 
-import difflib
 import re
 import tomllib
 from functools import cache
@@ -24,7 +23,7 @@ from typing import Any
 from rehearsal.topologies.device_file import Sheet, UnknownName, device_in
 from rehearsal.topologies.device_table import cite
 from rehearsal.topologies.hardware import Device, Link
-from rehearsal.topologies.names import meant
+from rehearsal.topologies.names import meant, similar
 from rehearsal.topologies.profile_file import is_file_name
 from rehearsal.topologies.units import (
     BytesPerSecond,
@@ -174,7 +173,7 @@ def _load(kind: str, name: str) -> dict[str, Any]:
     known = [*_names(kind), *aliases]
     if (spelled := meant(name, known)) is not None:
         return _load(kind, spelled)
-    near = difflib.get_close_matches(name.lower(), known, n=3)
+    near = similar(name, known)[:3]
     guess = f"; did you mean {' or '.join(map(repr, near))}?" if near else ";"
     raise UnknownName(
         f"unknown {kind.removesuffix('s')} {name!r}{guess} "

@@ -28,12 +28,13 @@ def ranges(over: Sequence[str], *, together: bool = False) -> dict[Any, list[Any
         PlanError: with every fault.
     """
     from rehearsal.simulator.errors import PlanError
+    from rehearsal.simulator.planning.tables.aliases import canonical_key
 
     found: dict[Any, list[Any]] = {}
     faults: list[Fault] = []
     for text in over:
         name, _, values = text.partition("=")
-        keys = tuple(name.split("+")) if together else (name,)
+        keys = tuple(map(canonical_key, name.split("+") if together else [name]))
         given = f"--over {text}"
         problems = [*_key_faults(keys, found, given)]
         if not problems:

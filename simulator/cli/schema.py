@@ -18,6 +18,8 @@ from pydantic.json_schema import GenerateJsonSchema
 from rehearsal.models import catalogue as networks
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
+from rehearsal.simulator.planning.tables.aliases import ALIASES, BOOLEANS
+from rehearsal.simulator.planning.tables.index import SECTIONS
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.topologies import catalogue
@@ -30,6 +32,7 @@ def json_schema() -> dict[str, Any]:
     schema = Plan.model_json_schema()
     _add_others(schema, CollectivePlan, SimilaritySearchPlan)
     _name_values(schema)
+    _add_aliases(schema["$defs"])
     model = schema["$defs"]["ModelSection"]
     sources = ("name", "family", "file")
     model["oneOf"] = [{"required": [source]} for source in sources]
@@ -52,6 +55,31 @@ def _add_others(schema: dict[str, Any], *kinds: type[PlanFile]) -> None:
         name, _ = kind.kind.required  # and the cluster
         schema["properties"][name] = other["properties"][name]
         schema["oneOf"].append(_only(kind, [name]))
+
+
+def _add_aliases(definitions: dict[str, Any]) -> None:
+    """Accept each key under its aliases too, but under only one name at a time."""
+    for key, aliases in ALIASES.items():
+        table, _, name = key.rpartition(".")
+        record = SECTIONS[table].__name__
+        section = definitions[record]
+        value = section["properties"][name]
+        if key in BOOLEANS:
+            del value["type"]
+            value["enum"] += BOOLEANS[key]
+        for alias in aliases:
+            section["properties"][alias] = {
+                "$ref": f"#/$defs/{record}/properties/{name}",
+                "description": f"Alias of {name}.",
+            }
+        names = [name, *aliases]
+        for number, alias in enumerate(aliases, start=1):
+            earlier = dict.fromkeys(names[:number], False)
+            section.setdefault("dependentSchemas", {})[alias] = {"properties": earlier}
+        if name in section.get("required", ()):
+            section["required"].remove(name)
+            required = [{"required": [each]} for each in names]
+            section.setdefault("allOf", []).append({"anyOf": required})
 
 
 def _only(kind: type[PlanFile], required: list[str]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Self
 from pydantic import Field, PrivateAttr
 
 from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.planning.tables.aliases import canonical_tables, spellings
 from rehearsal.simulator.planning.tables.index import TEXTS, plan_keys
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.text.dumping import without_empty
@@ -79,7 +80,8 @@ class PlanFile(SettledSection):
         """Plan in a file that was read already; `content` is what its text says."""
         try:
             with from_disk():
-                return cls._read(anchored(content, Path(path).parent), requests)
+                tables = anchored(canonical_tables(content), Path(path).parent)
+                return cls._read(tables, requests)
         except PlanError as error:
             faults = located(error.faults, text)
             raise PlanError(faults, os.fspath(path)) from None
@@ -162,11 +164,12 @@ class PlanFile(SettledSection):
         return {name: known[name] for name in type(self).model_fields if name in known}
 
     def _keys_named(self, name: str) -> list[str]:
-        """Dotted keys of this kind of plan that end so."""
+        """Dotted keys and aliases of this plan type whose last part is `name`."""
         tables = type(self).model_fields
         return [
             key
-            for key in plan_keys()
+            for canonical in plan_keys()
+            for key in spellings(canonical)
             if key.rpartition(".")[2] == name and key.partition(".")[0] in tables
         ]
 

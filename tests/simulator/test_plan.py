@@ -218,4 +218,4 @@ def test_keys_may_be_named_by_their_last_part():
     with pytest.raises(PlanError, match=r"could be model.layers or parallelism.layers"):
         plan.replace(layers=2)
     with pytest.raises(PlanError, match=r"did you mean parallelism.tensor\?"):
-        plan.replace(tp=2)
+        plan.replace(tp_size=2)

@@ -517,9 +517,9 @@ def test_choices_that_cost_the_same_are_compared(resnet):
         ("tp", "did you mean parallelism.tensor?"),
         ("nodes", "did you mean cluster.nodes?"),
         ("cluster.network", "write one of its keys: cluster.network.topology"),
-        ("parallelism.pp", "did you mean parallelism.pipeline?"),
-        ("parallel.lr", "leave it out"),
-        ("xyz.xyz", "allowed: `simulate schema`"),
+        ("parallelism.pp_size", "did you mean parallelism.pipeline?"),
+        ("parallel.lr", "remove it"),
+        ("xyz.xyz", "`simulate schema --markdown` lists all keys"),
     ],
 )
 def test_a_key_that_no_plan_has_gets_a_hint(resnet, key, said):

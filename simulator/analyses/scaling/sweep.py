@@ -12,6 +12,7 @@ from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.output.reporting.notes import left_out_notes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import left_out
+from rehearsal.simulator.planning.tables.aliases import canonical_key
 from rehearsal.simulator.planning.tables.index import plan_keys
 from rehearsal.simulator.planning.text.hints import unknown_path
 from rehearsal.simulator.planning.text.python_values import builtin
@@ -112,7 +113,7 @@ def combinations(over: Over, *, weak: bool = False) -> list[dict[str, Any]]:
     over = builtin(over)
     if faults := list(_faults(over, weak=weak)):
         raise PlanError(faults, "the request")
-    together = {(k,) if isinstance(k, str) else k: v for k, v in over.items()}
+    together = {_keys(k): v for k, v in over.items()}
     choices = (
         [
             list(zip(group, each if len(group) > 1 else (each,), strict=True))
@@ -123,13 +124,16 @@ def combinations(over: Over, *, weak: bool = False) -> list[dict[str, Any]]:
     return [dict(chain(*chosen)) for chosen in product(*choices)]
 
 
+def _keys(group: str | Iterable[str]) -> tuple[str, ...]:
+    """Canonical names of one key, or of keys that change together."""
+    return tuple(map(canonical_key, [group] if isinstance(group, str) else group))
+
+
 def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
     """Faults in the request as a whole."""
     if not over:
         yield Fault("over", "names no key", 'write {"cluster.nodes": [8, 16]}')
-    named = [
-        key for each in over for key in ([each] if isinstance(each, str) else each)
-    ]
+    named = [key for each in over for key in _keys(each)]
     for key in dict.fromkeys(named):
         if key not in plan_keys():
             yield unknown_path(key)

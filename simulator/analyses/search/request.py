@@ -10,6 +10,7 @@ from rehearsal.simulator.analyses.search.split import KEYS
 from rehearsal.simulator.analyses.search.whole_run import NAMES, limits_from, run_faults
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.planning.tables.aliases import canonical_key
 from rehearsal.simulator.planning.tables.index import plan_keys
 from rehearsal.simulator.planning.text.hints import unknown_path
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -67,6 +68,7 @@ def make_request(  # noqa: PLR0913, PLR0917 - what `search` takes
     Raises:
         PlanError: with every fault.
     """
+    keep = [canonical_key(key) for key in keep]
     limits, faults = limits_from(within or {})
     faults += [
         *_plan_faults(plan),

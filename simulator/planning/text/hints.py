@@ -8,6 +8,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 from rehearsal.simulator.errors import Fault
+from rehearsal.simulator.planning.tables.aliases import (
+    ALIASES,
+    canonical_key,
+    spellings,
+)
 from rehearsal.simulator.planning.tables.index import (
     ARRAYS,
     SECTIONS,
@@ -18,12 +23,14 @@ from rehearsal.simulator.planning.tables.index import (
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.positions import key_path
 from rehearsal.simulator.planning.text.synonyms import advice_on, key_of
+from rehearsal.topologies.names import similar
 
 MOST_LISTED = 12
+_TYPO = 0.72  # least similarity of a misspelt key to the intended one
 _LONG_ENOUGH = 4  # letters: shorter names are near to too many
 
 
-def nearest(word: str, known: Iterable[str]) -> str | None:
+def nearest(word: str, known: Iterable[str], cutoff: float = 0.6) -> str | None:
     """Name in `known` that `word` was most likely meant to be."""
     spelled = {folded_name(name): name for name in known}
     wanted = folded_name(word)
@@ -31,7 +38,7 @@ def nearest(word: str, known: Iterable[str]) -> str | None:
         return spelled[wanted]
     if len(wanted) >= 3 and (begun := [n for n in spelled if n.startswith(wanted)]):
         return spelled[min(begun, key=len)]
-    near = difflib.get_close_matches(wanted, spelled, n=1, cutoff=0.6)
+    near = difflib.get_close_matches(wanted, spelled, n=1, cutoff=cutoff)
     return spelled[near[0]] if near else None
 
 
@@ -42,28 +49,7 @@ def nearest_product(word: str, known: Iterable[str]) -> str | None:
     ...  ("opt-30b", "Llama 3.1 8B")]
     [None, 'llama3-8b']
     """
-    spelled = {folded_name(name): name for name in known}
-    wanted = _parts(word)
-    begun = [name for name in spelled if _parts(name)[: len(wanted)] == wanted]
-    if begun:
-        return spelled[min(begun, key=len)]
-    near = difflib.get_close_matches(folded_name(word), spelled, n=5, cutoff=0.6)
-    return next((spelled[name] for name in near if _is_near(wanted, name)), None)
-
-
-def _parts(name: str) -> list[str]:
-    """Words and numbers of a name."""
-    return re.findall(r"[a-z]+|\d+", name.lower())
-
-
-def _is_near(wanted: list[str], name: str) -> bool:
-    """Whether numbers agree; of names that begin alike, one may have fewer."""
-    parts = _parts(name)
-    both = ([part for part in each if part.isdigit()] for each in (wanted, parts))
-    few, many = sorted(both, key=len)
-    left = iter(many)
-    is_alike = wanted[:1] == parts[:1]
-    return few == many or (is_alike and bool(few) and all(n in left for n in few))
+    return next(iter(similar(word, known)), None)
 
 
 def folded_name(name: str) -> str:
@@ -113,15 +99,18 @@ def unknown_key(table: str, name: str) -> Fault:
     known = keys_in(table)
     problem = f"unknown key {shown(name)}"
     key = joined(*key_path(table), name)
-    if remedy := advice_on(name):
+    if (same := canonical_key(key)) != key:
+        problem = f"is an alias of {same}, which is already set"
+        return Fault(key, problem, "remove one of them")
+    if remedy := advice_on(table, name):
         return Fault(key, problem, remedy)
     meant = meant_key(table, name)
     owner, _, own = (meant or "").rpartition(".")
     if meant is None or owner == table_of(table):
-        return Fault(key, problem, choices(name, known, near=own))
+        return Fault(key, problem, choices(name, known, near=own, find=lambda *_: None))
     if meant in SECTIONS:
         return Fault(key, problem, f"did you mean [{meant}]?")
-    if own == name:
+    if name in (own, *ALIASES.get(meant, ())):
         where = f"[[{owner}]]" if owner in ARRAYS else f"[{owner}]"
         return Fault(key, problem, f"it belongs in {where}")
     return Fault(key, problem, f"did you mean {meant}?")
@@ -134,8 +123,8 @@ def unknown_path(key: str) -> Fault:
         return Fault(key, "is a table", f"write one of its keys: {listed}, ...")
     table, _, name = key.rpartition(".")
     known = table if table in SECTIONS else ""
-    remedy = choices(key, plan_keys(), "`simulate schema`")
-    if said := advice_on(name):
+    remedy = "`simulate schema --markdown` lists all keys"
+    if said := advice_on(table, name):
         remedy = said
     elif meant := meant_key(known, name):
         remedy = f"did you mean {meant}?"
@@ -155,12 +144,28 @@ def meant_key(table: str, name: str) -> str | None:
             if name in keys_in(other):
                 return f"{other}.{name}"
     table = table_of(table)
-    if near := nearest(name, keys_in(table)):
-        return f"{table}.{near}" if table else near
+    own = [f"{table}.{key}" if table else key for key in keys_in(table)]
+    names = {s.rpartition(".")[2]: s for key in own for s in spellings(key)}
+    if near := _misspelt(name, names):
+        return names[near]
     if len(name) < _LONG_ENOUGH or not name.isidentifier():
         return None
-    near = nearest(name, _last_parts())
+    near = _misspelt(name, _last_parts())
     return _last_parts()[near] if near else None
+
+
+def _misspelt(name: str, known: Iterable[str]) -> str | None:
+    """The key that `name` is a typo of.
+
+    Keys that only share a word with it, as `lora_alpha` and `lora_rank` do, mean
+    something else and are not suggested.
+    """
+    near = nearest(name, known, _TYPO)
+    if near is None:
+        return None
+    words, others = (set(re.split("[-.]", folded_name(each))) for each in (name, near))
+    rest, other_rest = ("".join(sorted(w)) for w in (words - others, others - words))
+    return near if not rest or nearest(rest, [other_rest], _TYPO) else None
 
 
 @cache
@@ -172,6 +177,6 @@ def _last_parts() -> dict[str, str]:
 def renamed(table: str, loc: tuple[int | str, ...]) -> str | None:
     """Key that an unknown one was likely meant for, as it would stand."""
     owner = joined(*table.split("."), *loc[:-1])
-    meant = meant_key(owner, str(loc[-1]))
-    table, _, name = (meant or "").rpartition(".")
+    meant = canonical_key(meant_key(owner, str(loc[-1])) or "")
+    table, _, name = meant.rpartition(".")
     return f"{owner}.{name}" if table == table_of(owner) else meant

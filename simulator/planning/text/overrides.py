@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import Fault, PlanError
+from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.python_values import builtin
 
@@ -16,14 +17,16 @@ class Override(NamedTuple):
     """A value that replaces one of the file; None takes the key out.
 
     Fields:
-        key: dotted path, such as `parallelism.tensor`.
+        key: canonical dotted path, such as `parallelism.tensor`.
         value: as TOML would give it.
         given: how it was asked for, such as `--set parallelism.tensor=4`.
+        written: the key as the user wrote it, which may be an alias.
     """
 
     key: str
     value: Any
     given: str
+    written: str
 
 
 def parse_value(text: str) -> Any:
@@ -49,22 +52,40 @@ def parse_override(text: str, option: str = "--set") -> Override:
         remedy = f"write {option} KEY=VALUE, such as {option} parallelism.tensor=4"
         fault = Fault("", "has no key or no '='", remedy, given=given)
         raise PlanError([fault], "the command line")
-    return Override(key.strip(), parse_value(value), given)
+    key = key.strip()
+    return Override(canonical_key(key), parse_value(value), given, key)
 
 
 def overrides_from(values: Mapping[str, Any]) -> list[Override]:
     """Overrides given as dotted keys in Python or in a score file."""
     pairs = builtin(values).items()
-    return [Override(k, v, f"override {k}={shown(v)}") for k, v in pairs]
+    return [
+        Override(canonical_key(k), v, f"override {k}={shown(v)}", k) for k, v in pairs
+    ]
 
 
 def overridden(
     mapping: Mapping[str, Any], overrides: Sequence[Override]
 ) -> tuple[dict[str, Any], list[Fault]]:
-    """A copy of `mapping` with the overrides in it, and their faults."""
-    content = dict(mapping)
+    """A copy of `mapping` with the overrides in it, and their faults.
+
+    Aliases are resolved, so an override replaces a key under any of its names.
+    """
+    content = canonical_tables(mapping)
     faults: list[Fault] = []
+    first: dict[str, Override] = {}
     for override in overrides:
+        earlier = first.setdefault(override.key, override)
+        if earlier.written != override.written:
+            problem = f"sets the same key as {earlier.given}"
+            faults.append(
+                Fault(
+                    override.written,
+                    problem,
+                    "remove one of them",
+                    given=override.given,
+                )
+            )
         *tables, name = override.key.split(".")
         table = content
         for depth, part in enumerate(tables, start=1):
@@ -81,7 +102,7 @@ def overridden(
                 table.pop(name, None)
             else:
                 table[name] = override.value
-    return content, faults
+    return canonical_tables(content), faults
 
 
 def given_by(overrides: Sequence[Override], faults: Sequence[Fault]) -> list[Fault]:
@@ -91,7 +112,7 @@ def given_by(overrides: Sequence[Override], faults: Sequence[Fault]) -> list[Fau
         keys = (fault.key, *fault.involves)
         exact = [o for key in keys for o in overrides if o.key == key]
         related = [o for o in overrides if _is_within(fault.key, o.key)]
-        found = next((o.given for o in (*exact, *related)), fault.given)
+        found = fault.given or next((o.given for o in (*exact, *related)), "")
         marked.append(replace(fault, given=found))
     return marked
 

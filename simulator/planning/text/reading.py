@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.libraries import with_library
 from rehearsal.simulator.planning.rules.checks import faults_between
+from rehearsal.simulator.planning.tables.aliases import canonical_key, spellings
 from rehearsal.simulator.planning.tables.index import SECTIONS, TEXTS, keys_in
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.files import read_text
@@ -20,7 +21,7 @@ from rehearsal.simulator.planning.text.foreign import foreign, foreign_tables
 from rehearsal.simulator.planning.text.hints import meant_key, unknown_key
 from rehearsal.simulator.planning.text.limits import oversized
 from rehearsal.simulator.planning.text.overrides import Override, given_by, overridden
-from rehearsal.simulator.planning.text.positions import finder, key_path
+from rehearsal.simulator.planning.text.positions import KeyPath, Place, finder, key_path
 from rehearsal.simulator.planning.text.spelling import model_name, printable, respelled
 from rehearsal.simulator.planning.text.syntax import syntax_fault
 from rehearsal.simulator.planning.text.validation_messages import (
@@ -157,9 +158,22 @@ def located(faults: Sequence[Fault], text: str) -> list[Fault]:
     find = finder(text)
     placed = []
     for fault in faults:
-        keys = (fault.key, *fault.involves)
+        keys = [name for key in (fault.key, *fault.involves) for name in spellings(key)]
         places = [find(key_path(key)) for key in keys]
         first = places[0][0]
         line, column = next((place for place, is_there in places if is_there), first)
-        placed.append(replace(fault, line=line, column=column))
+        problem = fault.problem + _other_spelling(fault.key, find)
+        placed.append(replace(fault, problem=problem, line=line, column=column))
     return sorted(placed, key=lambda f: (bool(f.given), f.line or 0, f.column or 0))
+
+
+def _other_spelling(alias: str, find: Callable[[KeyPath], tuple[Place, bool]]) -> str:
+    """Where the file also sets the key of `alias`; empty if that is not an alias."""
+    key = canonical_key(alias)
+    if key == alias:
+        return ""
+    for other in spellings(key):
+        (line, _), is_there = find(key_path(other))
+        if is_there and other != alias:
+            return f" ({shown(other.rpartition('.')[2])} on line {line})"
+    return ""

@@ -1,0 +1,172 @@
+"""Aliases work wherever keys do, and suggestions do not point at unrelated names."""
+
+import tomllib
+from pathlib import Path
+
+import jsonschema
+import pytest
+
+from rehearsal import Plan, scale
+from rehearsal.simulator.cli.key_reference import key_reference
+from rehearsal.simulator.cli.schema import json_schema
+from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.planning.tables.aliases import ALIASES
+from rehearsal.simulator.planning.tables.index import plan_keys
+from rehearsal.topologies.names import similar
+
+H100 = Path(__file__).parents[2] / "topologies/catalogue/devices/h100-sxm5-80gb.toml"
+ALIASED = """\
+[model]
+name = "llama3-8b"
+seq_len = 4096
+lora_rank = 16
+[batch]
+global_batch_size = 64
+micro_batch_size = 1
+[parallelism]
+tensor_parallel_size = 2
+zero_stage = 1
+activation_checkpointing = true
+[cluster]
+gpu = "h100"
+num_nodes = 2
+gpus_per_node = 8
+nvls = false
+[cluster.network]
+link = "infiniband-ndr"
+nics_per_node = 4
+"""
+CANONICAL = {
+    "model": {"name": "llama3-8b", "sequence_length": 4096, "adapter_rank": 16},
+    "batch": {"global": 64, "micro": 1},
+    "parallelism": {"tensor": 2, "zero": 1, "recompute": "full"},
+    "cluster": {
+        "device": "h100",
+        "nodes": 2,
+        "devices_per_node": 8,
+        "switch_sums": False,
+        "network": {"link": "infiniband-ndr", "adapters_per_node": 4},
+    },
+}
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load_text(text=ALIASED, *overrides):
+        path = tmp_path / "plan.toml"
+        path.write_text(text)
+        return Plan.load(path, overrides)
+
+    return load_text
+
+
+def only_error(call, *arguments):
+    with pytest.raises(PlanError) as caught:
+        call(*arguments)
+    (fault,) = caught.value.faults
+    return fault
+
+
+def test_aliases_are_unique_and_shadow_no_key():
+    assert set(ALIASES) <= set(plan_keys())
+    names = [alias for aliases in ALIASES.values() for alias in aliases]
+    assert len(set(names)) == len(names)
+    assert not set(names) & {key.rpartition(".")[2] for key in plan_keys()}
+    page = key_reference()
+    assert all(f"`{name}`" in page for name in names)
+
+
+def test_dumps_and_hashes_use_canonical_keys(load):
+    expected = Plan.from_mapping(CANONICAL)
+    for plan in (load(), Plan.from_mapping(tomllib.loads(ALIASED))):
+        assert plan == expected
+        assert plan.dump() == expected.dump()
+        assert plan.content_hash == expected.content_hash
+
+
+def test_overrides_replace_a_key_under_any_name(load):
+    expected = Plan.from_mapping(CANONICAL, {"parallelism.tensor": 4})
+    assert load(ALIASED, "parallelism.tensor=4") == expected
+    assert load(ALIASED, "parallelism.tp=4") == expected
+    assert load().replace({"parallelism.tp": 4}) == expected
+    assert load().replace(tensor_parallel_size=4) == expected
+    assert load().replace({"parallelism": {"tp": 4}}).parallelism.tensor == 4
+    assert load().replace(lora_rank=None).model.adapter_rank is None
+    assert load().replace(gradient_checkpointing=False).parallelism.recompute == "none"
+
+
+def test_sweeps_accept_aliases(load):
+    scaling = scale(load(), {"cluster.num_nodes": [2]})
+    assert scaling.keys == ("cluster.nodes",)
+    both = {"cluster.num_nodes": [2], "cluster.nodes": [4]}
+    assert only_error(scale, load(), both).key == "cluster.nodes"
+
+
+@pytest.mark.parametrize("other", ["sequence_length", "seq_length"])
+def test_two_names_of_a_key_are_an_error_with_both_lines(load, other):
+    fault = only_error(load, ALIASED.replace("lora_rank = 16", f"{other} = 2048"))
+    other_line = {3: 4, 4: 3}[fault.line]
+    assert f"on line {other_line})" in fault.problem
+
+
+def test_two_names_in_overrides_are_an_error(load):
+    fault = only_error(load, ALIASED, "parallelism.tp=4", "parallelism.tensor=8")
+    assert "parallelism.tp=4" in fault.text()
+    assert "parallelism.tensor=8" in fault.text()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "line"),
+    [("seq_len = 4096", "seq_len = 0", 3), ("size = 64", "size = 63", 6)],
+)
+def test_errors_point_at_the_line_of_the_alias(load, old, new, line):
+    assert only_error(load, ALIASED.replace(old, new)).line == line
+
+
+def test_device_file_named_by_an_alias_is_relative_to_the_plan(load, tmp_path):
+    (tmp_path / "mine.toml").write_bytes(H100.read_bytes())
+    plan = load(ALIASED.replace('"h100"', '"mine.toml"'))
+    assert plan.cluster.device == str(tmp_path / "mine.toml")
+
+
+def test_schema_accepts_one_name_per_key():
+    is_valid = jsonschema.Draft202012Validator(json_schema()).is_valid
+    assert is_valid(tomllib.loads(ALIASED))
+    for old, new in [
+        ("lora_rank = 16", "sequence_length = 16"),
+        ("lora_rank = 16", "lora_rank = 0"),
+        ('gpu = "h100"', ""),
+    ]:
+        assert not is_valid(tomllib.loads(ALIASED.replace(old, new)))
+
+
+@pytest.mark.parametrize(
+    ("change", "wanted", "misleading"),
+    [
+        ("training.compile=true", 'model.kernels = "compiled"', "copies"),
+        ("cluster.gpus=16", "cluster.gpus_per_node", "did you mean"),
+        ("batch.tokens=4000000", "model.sequence_length", "[run]"),
+        ("training.lora_rank=8", "[model]", "query_rank"),
+        ("model.lora_dropout=0.1", "allowed", "did you mean"),
+        ("model.rope_theta=10000", "allowed", "did you mean"),
+        ("training.profile_steps=3", "allowed", "did you mean"),
+        ("cluster.gpus_per_nod=8", "'gpus_per_node'", "devices_per_node'"),
+        ("model.name=opt-31b", "simulate list models", "coates"),
+    ],
+)
+def test_suggestions_do_not_mislead(load, change, wanted, misleading):
+    text = only_error(load, ALIASED, change).text()
+    assert wanted in text
+    assert misleading not in text
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        *(("a10", []), ("t4", []), ("opt-30b", []), ("llama3-9b", [])),
+        *(("lama3-8b", ["llama3-8b"]), ("A100", ["a100-80gb"])),
+    ],
+)
+def test_only_the_same_product_is_suggested(name, expected):
+    known = ["k10", "l4", "a100-80gb", "coates-3b", "gpt-30b", "llama3-8b"]
+    assert similar(name, known) == expected
