@@ -1,8 +1,10 @@
-# `make demo` predicts a real plan; `make test` runs the tests; `make check` is what CI runs.
+# `make demo` predicts a plan. `make test` is the everyday suite and `make test-slow` the
+# rest. `make check` is what CI runs: lint, types and both suites.
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+PYTEST := $(BIN)/pytest -n 2 --dist loadgroup
 
 # On Linux, PyPI's torch brings CUDA, several GB. The CPU build is another version,
 # taken from the indexes that pip is set up for or else from PyTorch's own.
@@ -12,7 +14,7 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
-.PHONY: demo study test check lint types clean
+.PHONY: demo study test test-slow check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/gpt-175b-512gpu.toml
@@ -27,11 +29,16 @@ study: $(VENV)/core.stamp
 	  --csv study.csv --plot study.svg
 
 test: $(VENV)/dev.stamp
-	$(BIN)/pytest -n 2 --dist loadgroup --nbmake --nbmake-timeout=120 notebooks tests $(PYTEST_ARGS)
+	$(PYTEST) -m 'not slow' tests $(PYTEST_ARGS)
 
-# Types have one core, and the first tests the other.
+# Real torch.distributed runs, emulated networks, installs and the notebooks.
+test-slow: $(VENV)/dev.stamp
+	$(PYTEST) -m slow --nbmake --nbmake-timeout=180 tests notebooks $(PYTEST_ARGS)
+
+# mypy uses one core, so it runs alongside the tests.
 check: lint
 	$(MAKE) -j 2 types test
+	$(MAKE) test-slow
 
 lint: $(VENV)/dev.stamp
 	$(BIN)/ruff format --check .

@@ -30,9 +30,17 @@ OF_PROCESSES = (
 )
 
 
+# Everything in these folders belongs to `make test-slow`.
+SLOW = ("torch", "calibration/emulation", "../notebooks")
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
     again = [Path(__file__).parent / path for path in OF_PROCESSES]
+    slow = [(Path(__file__).parent / path).resolve() for path in SLOW]
     for item in items:
+        if any(map(item.path.resolve().is_relative_to, slow)):
+            item.add_marker(pytest.mark.slow)
         if any(map(item.path.is_relative_to, again)):
             item.add_marker(pytest.mark.flaky(reruns=1, only_rerun=TIMEOUTS))
 
