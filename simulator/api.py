@@ -27,30 +27,30 @@ _FIELDS = tuple(each.name for each in fields(Prediction))
 
 
 class Result(Unread, Prediction):
-    """A `Prediction` that can also be plotted, tabulated and written as HTML."""
+    """What `simulate` returns: a `Prediction` with plots, tables and HTML output."""
 
     __slots__ = ("_unread",)
 
     @property
     def notes(self) -> list[str]:
-        """What the command prints as notes, such as written keys without effect."""
+        """Notes and warnings, such as defaults used and keys that have no effect."""
         seed = int(self.provenance["seed"])
         return [*plan_notes(self.plan, self.engine, seed), *doubts(self)]
 
     def plot(self, path: str | PathLike[str] | None = None) -> Figure:
-        """Where the step goes as a matplotlib figure, written to `path` if given.
+        """Plot the step time and memory breakdown, and save it to `path` if given.
 
         Raises:
-            UnknownFormat: the suffix of `path` is none that is written.
+            UnknownFormat: `path` does not end in `.svg` or `.png`.
         """
         from rehearsal.simulator.output.plot import plot_breakdown  # noqa: PLC0415 - matplotlib is heavy
 
         return plot_breakdown(self, path)
 
     def to_html(self, path: str | PathLike[str] | None = None) -> str:
-        """Prediction as one page that opens offline, written to `path` if given.
+        """Return a self-contained HTML report, and save it to `path` if given.
 
-        For its bars and sliders the plan is predicted again with some keys changed.
+        The sensitivity chart and the sliders simulate up to 100 variants of the plan.
         """
         from rehearsal.simulator.output.page import page_of  # noqa: PLC0415 - predicts, and draws
 
@@ -60,7 +60,7 @@ class Result(Unread, Prediction):
         return page
 
     def to_pandas(self) -> Any:
-        """Messages of the step as a pandas DataFrame, a row a kind.
+        """The communication table as a DataFrame, one row per collective and size.
 
         Raises:
             MissingOptional: pandas is not installed.
@@ -81,21 +81,21 @@ def simulate(  # noqa: PLR0913 - a plan, and five options
     is_expanded: bool = False,
     profile: Profile | None = None,
 ) -> Result:
-    """Prediction of one training step of `plan`, or of a run of workers apart.
+    """Predict the time, throughput and peak memory of one training step.
 
     Args:
-        plan: what to train, how to split it and on what; or the file that says so.
-        engine: `event` for the discrete-event simulator, `analytical` for the
-            longest path.
-        seed: of every random number: hashed routes, unlike times of nodes.
-        is_folded: simulate one rank for all that do the same.
-        is_expanded: let the event engine send every message of a collective on a
-            graph by itself; slow, and a check of collectives as one job.
-        profile: constants to price with; the device's own if left out.
+        plan: a `Plan`, or the path of a plan file.
+        engine: `event` for the discrete-event simulator, or `analytical` for the
+            critical-path model, which ignores link contention.
+        seed: random seed, for ECMP hashing, jitter and pauses.
+        is_folded: simulate one representative of each group of identical ranks.
+        is_expanded: on a topology graph, simulate each point-to-point message of a
+            collective separately. Slow; meant for checking the collective model.
+        profile: calibration constants. Default: the plan's or the device's profile.
 
     Raises:
-        ValueError: there is no such engine.
-        DeadlockError: the schedule cannot run.
+        ValueError: the engine is unknown.
+        DeadlockError: the pipeline schedule deadlocks.
     """
     prediction = predict(
         plan if isinstance(plan, Plan) else Plan.load(plan),

@@ -4,7 +4,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.output.reporting.report import fit_text, heading
+from rehearsal.simulator.output.reporting.summary import fit_text, heading
 from rehearsal.simulator.prediction.sweeping.measuring import measured
 from rehearsal.topologies import catalogue, rates
 
@@ -54,7 +54,7 @@ def test_mixed_nodes_add_up_their_prices_power_and_peaks():
     flop = 16 * alone.device_flop_per_s * alone.step_time_s
     peak = sum(8 * each.peak["bf16"] for each in devices)
     assert result.mfu == pytest.approx(flop / result.step_time_s / peak)
-    assert f"1 x 8 {H100} + 1 x 8 {A100}" in heading(result)
+    assert f"1 node x 8 {H100} + 1 node x 8 {A100}" in heading(result)
 
 
 def test_one_device_without_a_price_makes_the_cost_unknown():
@@ -85,7 +85,7 @@ def test_the_smaller_device_runs_out_of_memory(changes):
     assert found["memory_device"] == SMALL
     capacity = catalogue.device(SMALL).memory
     assert found["memory_capacity_bytes"] == capacity
-    assert f"has {capacity / 2**30:.1f} GiB" in fit_text(result)
+    assert f"of {capacity / 2**30:.1f} GiB" in fit_text(result)
     assert measured(result.plan, "analytical").memory_capacity_bytes == capacity
     assert found["remedy"]["memory_peak_bytes"] <= capacity
 

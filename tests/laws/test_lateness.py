@@ -67,4 +67,4 @@ def test_a_batch_of_plans_waits_as_long_as_each_alone():
 
 def test_a_report_says_how_long():
     result = simulate(plan(device=V100, data=8, hidden=1024, length=512))
-    assert "for the slowest of 8 devices" in text_report(result)
+    assert "for the slowest of 8 GPUs" in text_report(result)

@@ -187,7 +187,7 @@ def test_the_command_notes_each_unused_key(tmp_path, capsys):
 
     notes, err = printed_notes(path, capsys)
 
-    assert {note.split()[0] for note in notes if "changes nothing" in note} == keys
+    assert {note.split()[0] for note in notes if "has no effect" in note} == keys
     assert all(note in err for note in notes)
     assert simulate(path).notes == notes
 
@@ -210,7 +210,7 @@ def test_plans_that_train_nothing_get_notes_too(table, tmp_path, capsys):
     notes, err = printed_notes(path, capsys)
 
     (note,) = notes
-    assert note.startswith("cluster.read_rate changes nothing")
+    assert note.startswith("cluster.read_rate has no effect")
     assert note in err
 
 

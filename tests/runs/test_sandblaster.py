@@ -94,4 +94,4 @@ def test_a_run_ends_although_some_workers_never_get_a_portion(run):
     first, *others = result.run.paces
     assert first.steps > 0
     assert not any(pace.steps for pace in others)
-    assert "workers without work     7" in run_text(result.run)
+    assert "idle workers             7" in run_text(result.run)

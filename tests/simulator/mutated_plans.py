@@ -129,12 +129,14 @@ def fault_of(seed):
             result = predict_collective(CollectivePlan.from_mapping(tables))
             text = collective_report(result)
             is_absurd = not 0 < result.time_s < 3e8
-            is_said = "nobody to send" in text or "cannot be" in text
+            is_said = "sends nothing" in text or "is implausible" in text
             return "absurd" * (is_absurd and not is_said)
         if "similarity_search" in tables:
             found = predict_search(SimilaritySearchPlan.from_mapping(tables))
             is_absurd = not 0 < found.batch_time_s < 3e8
-            return "absurd" * (is_absurd and "cannot be" not in search_report(found))
+            return "absurd" * (
+                is_absurd and "is implausible" not in search_report(found)
+            )
         plan = with_micro_batches(Plan.from_mapping(tables))
         plan_notes(plan, "analytical")
         result = simulate(plan, engine="analytical")
@@ -145,7 +147,7 @@ def fault_of(seed):
     except Exception:  # noqa: BLE001 - which is what is looked for
         return traceback.format_exc(limit=-4)
     is_absurd = not 0 < result.step_time_s < 3e8 or not 0 <= result.mfu <= 1
-    if is_absurd and "cannot be" not in text:
+    if is_absurd and "is implausible" not in text and "is impossible" not in text:
         return f"absurd: {result.step_time_s:.3g} s, MFU {result.mfu:.3g}"
     return ""
 

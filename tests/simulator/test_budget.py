@@ -243,13 +243,13 @@ def test_days_dollars_and_energy_are_one_command(simulate):
     assert cost["steps"] == 4_577_637
     assert cost["money"] == pytest.approx(cost["price"] * cost["device_hours"])
     code, out, _ = simulate(LLAMA, "--set", "run.tokens=300e9")
-    assert f"the whole run: {cost['steps']:,} steps in" in out
+    assert f"full run: {cost['steps']:,} steps in" in out
 
 
 def test_shown_run_is_that_of_its_command(simulate):
     page = Path("docs/report.md").read_text("utf-8")
     command = re.search(r"`simulate (plans/\S+ --set [^`]*run\.[^`]*)`", page)
-    (shown,) = re.findall(r"```text\n(  the whole run.*?)```", page, re.DOTALL)
+    (shown,) = re.findall(r"```text\n(  full run.*?)```", page, re.DOTALL)
     assert command
     assert shown in simulate(*command[1].split())[1]
 

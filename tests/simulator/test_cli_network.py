@@ -29,8 +29,8 @@ def test_a_topology_that_cannot_matter_is_said_on_stderr_and_in_json(simulate):
     code, out, err = simulate(RESNET, "--json", *change)
     assert code == 0
     note, of_link = json.loads(out)["notes"]
-    assert "the plan has one node" in note
-    assert of_link == "cluster.network.link changes nothing: there is one node"
+    assert "there is only one node" in note
+    assert of_link == "cluster.network.link has no effect: there is one node"
     assert err == f"note: {note}\nnote: {of_link}\n"
 
 

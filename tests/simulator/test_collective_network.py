@@ -117,7 +117,7 @@ def test_a_wrong_order_of_the_ring_is_visibly_worse():
     best = predicted("ring", **ring)
     worse = predicted("ring", **ring, ring_order=[0, 2, 4, 6, 1, 3, 5, 7])
     assert worse.time_s > 1.9 * best.time_s
-    assert "ring order 0-2-4-6-1-3-5-7" in collective_report(worse)
+    assert "ring order of nodes: 0-2-4-6-1-3-5-7" in collective_report(worse)
 
 
 def test_cross_traffic_contends():

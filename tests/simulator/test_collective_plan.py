@@ -91,8 +91,8 @@ def test_a_dump_reads_back_as_the_same_plan(plan):
 
 def test_a_report_says_what_was_chosen(plan):
     text = collective_report(predict_collective(plan))
-    assert "all-reduce by ring, protocol simple" in text
-    assert "8 ranks on 1 x 8 a100-sxm4-80gb" in text
+    assert "all-reduce, algorithm ring, protocol simple" in text
+    assert "8 ranks on 1 node x 8 a100-sxm4-80gb" in text
 
 
 def test_numbers_are_json(plan):

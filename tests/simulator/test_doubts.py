@@ -25,12 +25,12 @@ def test_mutated_plans_have_an_answer_that_can_be_or_says_why_not(first):
         (
             "resnet50-16gpu-ethernet",
             {"cluster.network.bandwidth": "1 B/s"},
-            "bandwidth and latency of the links",
+            "link bandwidth, link latency",
         ),
         (
             "alexnet-k20",
             {"device_step.time": "1 us"},
-            "[device_step] states less time than",
+            "[device_step] is shorter than",
         ),
     ],
 )
@@ -47,4 +47,4 @@ def test_a_collective_of_one_device(simulate, tmp_path):
     collective = '[collective]\npattern = "all-reduce"\nsize = "64 MB"\n'
     path.write_text(f'{collective}[cluster]\ndevice = "a100-sxm4-80gb"\n')
     notes = json.loads(simulate(str(path), "--json")[1])["notes"]
-    assert notes == ["one device has nobody to send to: name more devices or nodes"]
+    assert notes == ["a collective on one rank sends nothing: add devices or nodes"]

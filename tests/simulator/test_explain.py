@@ -66,7 +66,7 @@ def test_every_contribution_has_formula_and_source():
 
 def test_explain_numbers_its_notes_and_sums_what_it_leaves_out():
     text = explain(simulate(plan(tensor=2)), num_shown=3)
-    assert text.startswith("critical path, longest first\n")
+    assert text.startswith("critical path, longest first (")
     assert "[1]" in text
     assert " others" in text
 

@@ -54,7 +54,7 @@ def test_blocks_are_computed_again_only_where_they_do_not_fit():
 
     assert changed.parallelism.recompute == "full"
     assert with_micro_batches(small).parallelism.recompute == "none"
-    assert any("room for activations" in note for note in plan_notes(changed, ""))
+    assert any("to avoid OOM" in note for note in plan_notes(changed, ""))
     assert "recompute = " not in changed.dump()
 
 
@@ -93,7 +93,9 @@ def test_adapters_that_were_taken_are_told_and_taken_anew():
     plan = plan_of((36, 4096, 32), (512, 1), (4, 1), 16, **HDR)
     other = plan.replace({"cluster.device": "v100"})
 
-    assert any("each device has one" in note for note in plan_notes(plan, ""))
+    assert any(
+        "8 infiniband-hdr NICs per node" in note for note in plan_notes(plan, "")
+    )
     assert other.cluster.network.adapters_per_node == 1
     assert "adapters_per_node" not in plan.dump()
 
@@ -111,7 +113,7 @@ def test_the_report_names_what_depends_on_the_year():
     said = old.replace({"model.attention": "flash", "parallelism.schedule": "1f1b"})
 
     def told(plan):
-        return "".join(note for note in plan_notes(plan, "") if "if the run" in note)
+        return "".join(note for note in plan_notes(plan, "") if "optional" in note)
 
     assert "model.attention" in told(old)
     assert "virtual_stages" in told(old)

@@ -7,6 +7,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.sources import sources
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
@@ -67,8 +68,8 @@ def test_a_report_says_which_errors_its_interval_has(kind, plan, changes):
     ends = times * stored["low"], times * stored["high"]
     assert (low, high) == pytest.approx(ends)
     assert low < 0 < high
-    words = "few such steps are published" if kind == "assumed" else WORDS[kind]
-    assert words in text_report(result)
+    words = "few resemble this job" if kind == "assumed" else WORDS[kind]
+    assert words in sources(result)
 
 
 def test_a_measured_step_is_surer_the_less_it_waits_for_messages():
@@ -116,7 +117,7 @@ def test_a_profile_of_ones_own_has_the_errors_of_its_base_or_says_them(
     if kind == "profile":
         ends = (0.97 * result.step_time_s, 1.04 * result.step_time_s)
         assert result.interval_s == pytest.approx(ends)
-        assert "the profile's own file" in text_report(result)
+        assert "the profile's own error range" in text_report(result)
 
 
 def test_a_collective_has_an_interval():

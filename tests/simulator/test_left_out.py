@@ -86,7 +86,7 @@ def test_notes_say_what_was_taken():
     (note,) = left_out_notes(plan_of())
 
     assert "nvlink-4" in note
-    assert "8 x infiniband-ndr" in note
+    assert "8 infiniband-ndr NICs" in note
     assert (
         left_out_notes(
             plan_of(
@@ -155,7 +155,7 @@ def test_a_scaling_curve_says_what_was_taken():
     text = " ".join(lines.split())  # they are as wide as a terminal
 
     assert "parallelism.zero = 3, the fastest layout that fits" in text
-    assert "nvlink-4 in a node; 8 x infiniband-ndr on each" in text
+    assert "nvlink-4 within a node; 8 infiniband-ndr NICs per node" in text
 
 
 def test_a_curve_without_a_point_that_fits_says_what_would():

@@ -126,7 +126,7 @@ def test_a_step_has_16_bit_gradients_in_fp32_besides():
     than all activations.
     """
     held, rank, when = peak(prepare(plan(vocabulary=4096, length=1)))
-    assert (rank, when) == (0, "step of the optimizer")
+    assert (rank, when) == (0, "optimizer step")
     assert held.working == 2 * held.gradients
     assert held.activations == 0
 

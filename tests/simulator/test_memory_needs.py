@@ -127,7 +127,7 @@ def test_gradients_of_a_table_are_none_where_it_is_looked_up():
 def test_the_moment_is_named():
     found = peak(arrange(plan(pipeline=4, microbatches=8)))
     assert found.rank == 0
-    assert found.when == "backward of stage 0, micro-batch 0, at block"
+    assert found.when == "backward pass of stage 0, micro-batch 0 (block)"
     result = simulate(plan(pipeline=4, microbatches=8))
     assert (result.memory_rank, result.memory_when) == (found.rank, found.when)
     written = result.to_json()

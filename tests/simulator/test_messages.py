@@ -63,7 +63,7 @@ def test_of_every_split(name):
 def test_kernels_lose_time_beside_messages_only_where_they_overlap():
     fsdp = simulate("plans/llama3-8b-128gpu-fsdp.toml")
     assert fsdp.messages[1] > 0
-    assert "kernels beside them" in text_report(fsdp)
+    assert "overlap slowdown" in text_report(fsdp)
     assert simulate(plan(data=2)).messages[1] == 0
 
 
@@ -93,8 +93,8 @@ def test_sizes_of_unlike_devices_on_one_line_do_not_add_up():
     assert len(rows) > 1
     assert [1.0] * len(rows) == [row.count for row in rows]
     assert mean_count(rows) == 1
-    (line,) = (one for one in messages_text(result).splitlines() if " data 2 " in one)
-    assert line.split()[:4] == ["all-reduce", "data", "2", "1"]
+    (line,) = (one for one in messages_text(result).splitlines() if " DP 2 " in one)
+    assert line.split()[:4] == ["all-reduce", "DP", "2", "1"]
 
 
 def test_a_message_between_kernels_is_exposed_as_long_as_it_takes():
@@ -177,7 +177,7 @@ def test_sizes_that_are_run_alike_are_one_line():
     kinds = kinds_of(result)
     alike = {kind._replace(bytes=0.0) for kind in kinds}
     assert len(kinds) > len(alike)
-    assert messages_text(result).count("data 4") == len(alike)
+    assert messages_text(result).count("DP 4") == len(alike)
 
 
 def test_what_does_not_fit_in_the_table_is_counted():

@@ -40,5 +40,5 @@ def test_an_overbooked_link_is_why_the_engines_differ():
     assert link is not None
     assert link.demand > 1
     assert simulate(plan).step_time_s > 1.01 * priced.step_time_s
-    assert f"what {link.name} carries" in text_report(priced)
-    assert "what node" not in text_report(simulate(plan))
+    assert f"link {link.name} is oversubscribed" in text_report(priced)
+    assert "is oversubscribed" not in text_report(simulate(plan))

@@ -61,8 +61,8 @@ def test_the_answer_comes_first_and_all_parts_are_there(page, result):
     places = [
         words.index(text)
         for text in (
-            *("The whole run takes", "Where the time goes", "What moves the time most"),
-            *("What if", "What runs when", "What fills memory", "What this rests on"),
+            *("The full run takes", "Step time breakdown", "Sensitivity"),
+            *("What if", "Timeline", "Peak memory per GPU", "Provenance"),
         )
     ]
     assert places == sorted(places)

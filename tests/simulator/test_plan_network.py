@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
+from rehearsal.simulator.output.reporting.defaults import default_warnings
 from rehearsal.simulator.output.reporting.notes import (
-    adapter_notes,
     algorithm_notes,
     link_notes,
     topology_notes,
@@ -49,7 +49,7 @@ from rehearsal.topologies.graphs.families import (
 from rehearsal.topologies.graphs.routes import Paths
 from rehearsal.topologies.graphs.walking import Spread
 
-ALONE = "the plan has one node, and nothing leaves it"
+ALONE = "there is only one node"
 RATES = Rates(network=4.0, fabric=16.0)
 EXAMPLES = {
     "ring": {},
@@ -194,7 +194,7 @@ def test_one_node_has_no_graph_whatever_its_plan_says(family):
     made = plan(1, topology=family)
     assert not has_graph(made.cluster)
     assert build_machine(made.cluster) is None
-    assert topology_notes(made) == [f'the topology "{family}" cannot matter: {ALONE}']
+    assert topology_notes(made) == [f'the topology "{family}" has no effect: {ALONE}']
 
 
 # -- graphs ----------------------------------------------------------------------------
@@ -365,7 +365,7 @@ def test_whatever_is_no_permutation_has_a_fault(order, nodes):
     [
         (plan, ""),
         (lambda: plan(topology="random"), ""),
-        (lambda: plan(topology="leaf-spine", leaves=4, spines=2), "links of its own"),
+        (lambda: plan(topology="leaf-spine", leaves=4, spines=2), "share no link"),
         (
             lambda: plan(
                 topology="leaf-spine", hosts_per_leaf=1, leaves=16, spines=2,
@@ -373,7 +373,7 @@ def test_whatever_is_no_permutation_has_a_fault(order, nodes):
             ),
             "",
         ),
-        (lambda: plan(topology="ring"), "links of its own"),
+        (lambda: plan(topology="ring"), "share no link"),
         (lambda: plan(topology="ring", hop_latency="1 us"), ""),
         (
             lambda: plan(
@@ -384,11 +384,11 @@ def test_whatever_is_no_permutation_has_a_fault(order, nodes):
             ),
             "",
         ),
-        (lambda: plan(2, topology="star"), "one pair that communicates"),
-        (lambda: plan(multipath="one"), "cluster.network.multipath changes nothing"),
+        (lambda: plan(2, topology="star"), "only two nodes"),
+        (lambda: plan(multipath="one"), "cluster.network.multipath has no effect"),
         (
             lambda: plan(overrides={"synchronization.ring_order": [*range(16)]}),
-            "synchronization.ring_order changes nothing",
+            "synchronization.ring_order has no effect",
         ),
     ],
 )  # fmt: skip
@@ -400,9 +400,11 @@ def test_it_is_said_why_a_topology_cannot_matter(made, said):
 
 def test_one_adapter_for_many_devices_is_said_unless_it_was_asked_for():
     large = Plan.load("plans/gpt-175b-512gpu.toml")
-    assert adapter_notes(large) == []
-    (note,) = adapter_notes(large.replace({"cluster.network.adapters_per_node": None}))
-    assert "the 8 devices of a node share one adapter" in note
+    assert default_warnings(large) == []
+    (note,) = default_warnings(
+        large.replace({"cluster.network.adapters_per_node": None})
+    )
+    assert "the 8 GPUs of a node share 1 NIC" in note
 
 
 def test_it_is_said_where_processors_carry_less_than_adapters():

@@ -29,15 +29,15 @@ def test_the_heading_says_what_runs_where():
         ).replace({"title": "A title"})
     )
     assert text.startswith("A title\n")
-    assert "on 8 devices: 1 x 8 a100-sxm4-80gb" in text
-    assert "tensor 2 (with sequence) x pipeline 2 of 2 chunks x data 2" in text
+    assert "on 8 GPUs: 1 node x 8 a100-sxm4-80gb" in text
+    assert "TP 2 (SP) x PP 2 (VPP 2) x DP 2" in text
 
 
 def test_the_answer_comes_with_its_interval():
     result = simulate(plan())
     text = text_report(result)
     assert "step time" in text
-    assert "in nine of ten cases" in text
+    assert "(90% interval: " in text
     assert "MFU" in text
     assert result.interval_s[0] < result.step_time_s < result.interval_s[1]
 
@@ -63,19 +63,19 @@ def test_parts_that_are_nothing_are_left_out():
 def test_a_plan_that_does_not_fit_says_so():
     result = simulate(plan(layers=2, hidden=32768, heads=256, length=2048))
     assert result.status == "out_of_memory"
-    assert "DOES NOT FIT: needs " in text_report(result)
+    assert "OOM: peak " in text_report(result)
 
 
 @pytest.mark.parametrize(
-    ("share", "answer", "status"),
+    ("share", "answer", "status", "verdict"),
     [
-        (0.8, "yes", "completed"),
-        (0.9, "close", "completed"),
-        (1.03, "close", "out_of_memory"),
-        (1.1, "no", "out_of_memory"),
+        (0.8, "yes", "completed", "fits"),
+        (0.9, "close", "completed", "OOM RISK"),
+        (1.03, "close", "out_of_memory", "LIKELY OOM"),
+        (1.1, "no", "out_of_memory", "OOM"),
     ],
 )
-def test_a_peak_near_the_memory_is_close(share, answer, status):
+def test_a_peak_near_the_memory_is_close(share, answer, status, verdict):
     """Measured peaks are 0.92 to 1.12 of predicted ones; a status has two answers."""
     result = simulate(plan())
     peak = share * result.cluster.device.memory
@@ -86,8 +86,7 @@ def test_a_peak_near_the_memory_is_close(share, answer, status):
     assert (written["fits"], written["status"]) == (answer, status)
     assert written["memory_interval_bytes"] == pytest.approx([0.92 * peak, 1.12 * peak])
     text = text_report(near)
-    assert ("CLOSE TO FULL: needs " in text) == (answer == "close")
-    assert ("DOES NOT FIT: needs " in text) == (answer == "no")
+    assert f"memory       {verdict}: peak " in text
 
 
 def test_the_fullest_rank_of_a_pipeline_is_named():
@@ -99,8 +98,8 @@ def test_the_fullest_rank_of_a_pipeline_is_named():
 def test_the_report_says_which_engine_and_profile(engine):
     result = simulate(plan(), engine=engine)
     text = text_report(result)
-    assert f"engine {engine}, plan " in text
-    assert f"profile '{result.job.profile.name}'" in text
+    assert f"{engine} engine, plan hash " in text
+    assert f"profile {result.job.profile.name}" in text
 
 
 def test_the_analytical_engine_says_that_it_leaves_out_cross_traffic():
@@ -108,4 +107,4 @@ def test_the_analytical_engine_says_that_it_leaves_out_cross_traffic():
     shared = Plan.load(file)
     assert engine_notes(shared, "event") == []
     (note,) = engine_notes(shared, "analytical")
-    assert "cross traffic is left out" in note
+    assert "ignores background traffic" in note

@@ -202,7 +202,7 @@ def test_json_and_exit_code_where_memory_is_short(capsys):
 
 def test_a_time_that_cannot_be_is_told(deep1b):
     slow = predict_search(changed(deep1b, {"scan_rate": "1 B/s"}))
-    assert "cannot be meant" in search_report(slow)
+    assert "is implausible" in search_report(slow)
 
 
 def test_report_of_the_manual_is_that_of_the_example(deep1b):

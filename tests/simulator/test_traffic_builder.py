@@ -51,7 +51,7 @@ def test_a_ring_order_that_skips_hosts_puts_two_sends_on_every_link():
     assert order.load == pytest.approx(2 * order.given_load, rel=ROUNDING)
     expected = best.step_time_s + ring_transfer(best, rate(best))
     assert worst.step_time_s == pytest.approx(expected, rel=ROUNDING)
-    assert "ring order 0-2-4-1-3" in text_report(worst)
+    assert "ring order of nodes: 0-2-4-1-3" in text_report(worst)
 
 
 @pytest.mark.parametrize("topology", ["mesh", "torus", "wheel", "hypercube"])
@@ -73,8 +73,8 @@ def test_the_report_says_what_a_better_order_saves():
     (order,) = result.job.routed.builder.rings.orders.values()
     assert order.given_load == pytest.approx(3 * order.load, rel=ROUNDING)
     shown = "-".join(map(str, order.hosts))
-    gain = "in rank order its busiest link would carry 3 x"
-    assert f"ring order {shown}; {gain}" in text_report(result)
+    gain = "rank order would put 3x the load on the busiest link"
+    assert f"ring order of nodes: {shown}; {gain}" in text_report(result)
 
 
 def test_an_order_of_nodes_orders_the_devices_of_each_group():

@@ -1,4 +1,4 @@
-"""What the page says, part by part, in the order in which it is asked."""
+"""The sections of the HTML report."""
 
 from __future__ import annotations
 
@@ -18,18 +18,28 @@ from rehearsal.simulator.output.page.parts import (
 )
 from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.cost import cost_rows, steps_text
-from rehearsal.simulator.output.reporting.doubts import doubts
 from rehearsal.simulator.output.reporting.notes import plan_notes
-from rehearsal.simulator.output.reporting.report import (
+from rehearsal.simulator.output.reporting.report import text_report
+from rehearsal.simulator.output.reporting.sources import sources
+from rehearsal.simulator.output.reporting.summary import (
+    accuracy_text,
+    assumptions,
+    bottleneck_text,
+    calibration_text,
+    causal_mfu_text,
+    fit_text,
+    fit_verdict,
+    heading,
+    interval_name,
+    remedy_text,
+    warnings,
+)
+from rehearsal.simulator.output.reporting.terms import (
     MEMORY_NAMES,
     PART_NAMES,
-    fit_text,
-    heading,
-    remedy_text,
-    text_report,
-    trust_text,
+    cluster_noun,
+    device_noun,
 )
-from rehearsal.simulator.output.reporting.sources import sources
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import (
     Ratio,
@@ -43,28 +53,28 @@ _LEAST: Ratio = 5e-4  # of a whole, below which a part has no row
 
 
 def answer(result: Prediction) -> str:
-    """The title, one or two large figures, and between what they lie."""
+    """The title, the headline figures and their interval."""
     title, on, _, *split = (line.strip() for line in heading(result).splitlines())
     what, large = "One step takes", _spelled(format_quantity(result.step_time_s, "s"))
     bounds = [format_quantity(bound, "s") for bound in result.interval_s]
     if cost := result.cost:
-        what, large = "The whole run takes", _spelled(format_duration(cost.time_s))
+        what, large = "The full run takes", _spelled(format_duration(cost.time_s))
         if cost.money is not None:
             large += f" and {_rounded(cost.money)}"
         shares = [bound / result.step_time_s for bound in result.interval_s]
         bounds = [format_duration(share * cost.time_s) for share in shares]
     if result.status == "out_of_memory":
-        what = what.replace("takes", "would take if it fitted")
-    basis = "in nine of ten cases" if result.is_interval_measured else "(assumed)"
+        what = what.replace("takes", "would take, if it fit in memory,")
+    interval = interval_name(is_measured=result.is_interval_measured)
     return "".join(
         [
             f"<header><h1>{escape(title)}</h1>{paragraph(on)}</header>",
             *_warnings(result),
             paragraph(what, "what"),
             paragraph(large, "answer"),
-            paragraph(f"between {bounds[0]} and {bounds[1]} {basis}", "between"),
+            paragraph(f"{interval}: {bounds[0]} to {bounds[1]}", "between"),
             facts(_figures(result), "figures"),
-            paragraph("; ".join(split), "split"),
+            facts(_context(result, "; ".join(split)), "rows"),
         ]
     )
 
@@ -94,30 +104,41 @@ def _warnings(result: Prediction) -> Iterator[str]:
         yield paragraph(fit_text(result), "warning")
     if result.status == "out_of_memory":
         yield paragraph(remedy_text(result.memory_plan), "warning")
-    for doubt in doubts(result):
-        yield paragraph(doubt, "warning")
+    for warning in warnings(result):
+        yield paragraph(f"Warning: {warning}", "warning")
 
 
-def _figures(result: Prediction) -> Iterator[tuple[str, str]]:
+def _figures(result: Prediction) -> Iterator[tuple[str, ...]]:
+    noun = cluster_noun(result.plan.cluster)
+    used = format_memory(result.memory_peak_bytes)
+    have = format_memory(result.memory_device.memory)
+    yield f"peak memory per {noun}", f"{used} of {have}", fit_verdict(result)
     if result.cost:
         yield "step time", format_quantity(result.step_time_s, "s")
+    total, unit = result.samples_per_s, "samples/s"
     if result.job.model.tokens_per_sample > 1:
-        yield "tokens a second", f"{result.tokens_per_s:,.0f}"
-    else:
-        yield "samples a second", rate(result.samples_per_s)
-    yield "of the devices' peak (MFU)", f"{result.mfu:.1%}"
-    used = format_memory(result.memory_peak_bytes)
-    yield "memory", f"{used} of {format_memory(result.memory_device.memory)}"
+        total, unit = result.tokens_per_s, "tokens/s"
+    yield f"{unit} per {noun}", rate(total / result.world_size), f"{rate(total)} total"
+    yield "MFU", f"{result.mfu:.1%}", causal_mfu_text(result)
+
+
+def _context(result: Prediction, layout: str) -> Iterator[tuple[str, str]]:
+    yield "bottleneck", bottleneck_text(result)
+    yield "layout", layout
+    if assumed := assumptions(result.plan):
+        yield "assumed", "; ".join(assumed)
+    yield "accuracy", accuracy_text(result)
 
 
 def run(result: Prediction) -> str:
-    """What the whole run takes, if the plan says how long it is."""
+    """Time and cost of the full run, if the plan has a `[run]` table."""
     cost, plan = result.cost, result.plan.run
     if cost is None or plan is None:
         return ""
     steps, _, _ = steps_text(cost).partition(" ")
     days = "time", format_duration(cost.time_s), f"{steps} steps"
-    return section("The whole run", facts([days, *cost_rows(cost, plan)], "rows"))
+    rows = cost_rows(cost, plan, cluster_noun(result.plan.cluster))
+    return section("Full run", facts([days, *rows], "rows"))
 
 
 def breakdown(result: Prediction) -> str:
@@ -130,7 +151,7 @@ def breakdown(result: Prediction) -> str:
             rows.append(Bar(PART_NAMES[key], cells, begin, begin + share))
             begin += share
     table = bars(["part of the step", "time", "share"], rows)
-    return section("Where the time goes", table)
+    return section("Step time breakdown", table)
 
 
 def timeline(result: Prediction) -> str:
@@ -140,15 +161,17 @@ def timeline(result: Prediction) -> str:
 
     figure = plot_timeline(result)
     figure.suptitle("")  # the page has its own
-    whose = "a worker's own step" if result.run else "one step"
-    said = f"Timeline of {whose}: a row for each pipeline stage, time to the right."
+    whose = "one worker's local step" if result.run else "one step"
+    said = (
+        f"Timeline of {whose}: one row per pipeline stage. Numbers are micro-batches."
+    )
     label = f'role="group" aria-label="{said}" tabindex="0"'
     picture = f"<figure {label}>{svg_of(figure)}</figure>"
-    return section("What runs when", paragraph(said), picture)
+    return section("Timeline", paragraph(said), picture)
 
 
 def memory(result: Prediction) -> str:
-    """Parts of the fullest device's memory as bars up to its capacity."""
+    """Peak memory by category, as bars up to the device's capacity."""
     capacity = result.memory_device.memory
     whole = max(capacity, result.memory_peak_bytes)
     rows, begin = [], 0.0
@@ -159,9 +182,10 @@ def memory(result: Prediction) -> str:
             rows.append(Bar(MEMORY_NAMES[key], cells, begin, end))
             begin = end
     used, have = format_memory(result.memory_peak_bytes), format_memory(capacity)
-    text = f"{used} of {have} on the fullest device, in the {result.memory_when}."
-    table = bars(["held in memory", "size", "of a device"], rows)
-    return section("What fills memory", paragraph(text), table)
+    noun = device_noun(result.memory_device)
+    text = f"{used} of {have}, reached in the {result.memory_when}."
+    table = bars(["category", "size", "of capacity"], rows)
+    return section(f"Peak memory per {noun}", paragraph(text), table)
 
 
 def sensitivity(found: Sequence[Move]) -> str:
@@ -173,7 +197,7 @@ def sensitivity(found: Sequence[Move]) -> str:
         change = f"{move.change:+.0%}".replace("-", "−")
         values = f"{move.before} → {move.after}"
         if not move.fits:
-            values += ", which does not fit in memory"
+            values += " (OOM)"
         begin, end = sorted((0.5, end))
         rows.append(
             Bar(spoken(move.key), (change,), begin, end, move.change > 0, values)
@@ -181,31 +205,29 @@ def sensitivity(found: Sequence[Move]) -> str:
     if not rows:
         return ""
     said = (
-        "One choice changed alone, and what that does to the time of the same samples. "
-        "Bars to the left are faster, hollow ones to the right slower."
+        "Change in training time per sample when one setting changes. "
+        "Solid bars to the left save time; hollow bars to the right add time."
     )
     table = bars(["", "time"], rows, "both-ways")
-    return section("What moves the time most", paragraph(said), table)
+    return section("Sensitivity", paragraph(said), table)
 
 
 def basis(result: Prediction) -> str:
-    """On what all of it rests, and how to have it again."""
+    """Calibration, notes, sources and the plan, to reproduce the prediction."""
     made = result.provenance
-    trust = [line.strip() for line in trust_text(result).splitlines()]
     versions = f"Rehearsal {made['rehearsal']}, Python {made['python']}"
     rows = [
-        ("interval", trust[0].removeprefix("how far to trust it: ")),
-        ("profile", str(made["profile"]), result.job.profile.basis),
-        ("made with", versions, f"engine {result.engine}, seed {made['seed']}"),
-        ("plan", str(made["plan_sha256"])[:12]),
+        ("calibration", calibration_text(result)),
+        ("versions", versions, f"{result.engine} engine, seed {made['seed']}"),
+        ("plan hash", str(made["plan_sha256"])[:12]),
     ]
     assumed = plan_notes(result.plan, result.engine, int(result.provenance["seed"]))
-    notes = "".join(paragraph(f"{note[0].upper()}{note[1:]}.") for note in assumed)
+    notes = "".join(paragraph(f"Note: {note}.") for note in assumed)
     return section(
-        "What this rests on",
+        "Provenance",
         facts(rows, "rows"),
         notes,
-        folded("Sources of the numbers", sources(result)),
-        folded("The whole report", text_report(result)),
-        folded("The plan, to predict it again", result.plan.dump()),
+        folded("Sources", sources(result)),
+        folded("Text report", text_report(result)),
+        folded("Plan file", result.plan.dump()),
     )

@@ -1,4 +1,4 @@
-"""Which links are wanted by more messages at once than they can carry?
+"""Links that concurrent messages oversubscribe.
 
 The analytical engine gives every message its links alone. Where the spans of several
 overlap, their rates may add up to more than a link has; the event engine then slows
@@ -87,7 +87,7 @@ def overbooked_text(result: Prediction) -> str:
     lasting = format_quantity(worst.time, "s")
     share = worst.time / result.step_time_s
     return (
-        f"messages want up to {worst.demand:.3g} x what {worst.name} carries, for"
-        f" {lasting} ({share:.1%} of the step): this engine lets each pass alone,"
-        " `--engine event` shares the link"
+        f"link {worst.name} is oversubscribed up to {worst.demand:.3g}x for {lasting}"
+        f" ({share:.1%} of the step): the analytical engine ignores contention,"
+        " `--engine event` models it"
     )

@@ -1,4 +1,4 @@
-"""What the report says of a plan's whole run."""
+"""The report's section on the full training run: time, cost and energy."""
 
 from __future__ import annotations
 
@@ -11,30 +11,35 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.budget.cost import RunCost
 
 
-def cost_text(cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio]) -> str:
-    """Days, money, energy and carbon, and how often to save.
+def cost_text(
+    cost: RunCost, run: RunSection, interval: tuple[Ratio, Ratio], noun: str = "device"
+) -> str:
+    """Duration, cost, energy, carbon and checkpoint interval.
 
     Args:
-        cost: of the run.
-        run: what the plan says of it.
-        interval: of the step time, over the time itself.
+        cost: the estimate for the run.
+        run: the plan's `[run]` table.
+        interval: bounds of the step time, as ratios to the prediction.
+        noun: what to call the devices, such as `GPU`.
     """
     time = format_duration(cost.time_s)
     low, high = (format_duration(share * cost.time_s) for share in interval)
-    lines = [f"  the whole run: {steps_text(cost)} in {time} ({low} … {high})"]
-    for name, value, why in cost_rows(cost, run):
+    lines = [f"  full run: {steps_text(cost)} in {time} ({low} … {high})"]
+    for name, value, why in cost_rows(cost, run, noun):
         lines.append(f"    {name:<22}{value:>12}  {why}".rstrip())
     return "\n".join(lines)
 
 
-def cost_rows(cost: RunCost, run: RunSection) -> list[tuple[str, str, str]]:
-    """What a run takes beside its time: a name, the amount, and what it rests on."""
+def cost_rows(
+    cost: RunCost, run: RunSection, noun: str = "device"
+) -> list[tuple[str, str, str]]:
+    """Rows of name, amount and underlying assumptions."""
     rows = (
-        ("money", _money(cost), _price(cost, run)),
-        ("energy", _energy(cost), _power(cost, run)),
+        ("cost", _money(cost), _price(cost, run, noun)),
+        ("energy", _energy(cost), _power(cost, run, noun)),
         ("carbon", _carbon(cost), _origin(cost, run)),
         ("goodput", f"{cost.goodput:.1%}", _failures(cost, run)),
-        ("a checkpoint every", *_checkpoints(cost, run)),
+        ("checkpoint interval", *_checkpoints(cost, run)),
     )
     return [row for row in rows if row[1]]
 
@@ -48,14 +53,14 @@ def _money(cost: RunCost) -> str:
     return "unknown" if cost.money is None else dollars(cost.money)
 
 
-def _price(cost: RunCost, run: RunSection) -> str:
+def _price(cost: RunCost, run: RunSection, noun: str) -> str:
     if cost.price is None:
-        return "no price of this device is known: set run.price"
-    text = f"${cost.price:.2f} a device-hour"
+        return f"no price is known for this {noun}: set run.price"
+    text = f"${cost.price:.2f} per {noun}-hour"
     date = cost.price_source.partition(",")[0]
-    text += f" (on demand in {date}; own: run.price)" if date else ""
+    text += f" (on demand, {date}; override with run.price)" if date else ""
     if cost.server_price is not None:
-        text += f"; {_servers(cost)} at ${cost.server_price:.2f} an hour"
+        text += f"; {_servers(cost)} at ${cost.server_price:.2f} per hour"
         text += _assumed(run, "server_price")
     return text
 
@@ -68,12 +73,12 @@ def _energy(cost: RunCost) -> str:
     return "unknown" if cost.energy_j is None else format_quantity(cost.energy_j, "J")
 
 
-def _power(cost: RunCost, run: RunSection) -> str:
+def _power(cost: RunCost, run: RunSection, noun: str) -> str:
     if cost.power_w is None:
-        return "no data sheet says what this device takes: set run.power"
+        return f"no TDP is known for this {noun}: set run.power"
     device = format_quantity(cost.power_w, "W")
-    shares = f"{run.host_power:.0%} more for hosts, {run.cooling:.0%} for cooling"
-    text = f"{device} a device, {shares}{_assumed(run, 'host_power', 'cooling')}"
+    shares = f"+{run.host_power:.0%} for hosts, +{run.cooling:.0%} for cooling"
+    text = f"{device} per {noun}, {shares}{_assumed(run, 'host_power', 'cooling')}"
     if cost.server_power_w is not None:
         text += f"; {_servers(cost)} at {format_quantity(cost.server_power_w, 'W')}"
         text += _assumed(run, "server_power")
@@ -86,15 +91,19 @@ def _carbon(cost: RunCost) -> str:
 
 def _origin(cost: RunCost, run: RunSection) -> str:
     where = cost.carbon_source.partition(",")[0]
-    return f"CO2 equivalent, electricity of {where}" if run.region else "CO2 equivalent"
+    return f"CO2 equivalent, grid of {where}" if run.region else "CO2 equivalent"
 
 
 def _failures(cost: RunCost, run: RunSection) -> str:
     often = format_duration(cost.mean_time_to_failure_s)
     restart = format_duration(run.restart)
     assumed = _assumed(run, "node_mtbf", "restart")
-    others = f"; {cost.workers} workers go on alone" if cost.workers > 1 else ""
-    return f"a failure every {often}, {restart} to start again{others}{assumed}"
+    others = (
+        f"; a failure stops only 1 of {cost.workers} workers"
+        if cost.workers > 1
+        else ""
+    )
+    return f"one failure every {often}, {restart} to restart{others}{assumed}"
 
 
 def _checkpoints(cost: RunCost, run: RunSection) -> tuple[str, str]:
@@ -104,14 +113,14 @@ def _checkpoints(cost: RunCost, run: RunSection) -> tuple[str, str]:
     size = format_quantity(cost.checkpoint_bytes, "B")
     pause = format_duration(cost.checkpoint_pause_s)
     steps = f"{cost.checkpoint_steps:,} step{'s' * (cost.checkpoint_steps != 1)}"
-    text = f"{steps}; {size}, a pause of {pause}"
+    text = f"{steps}; writing {size} stalls training for {pause}"
     text += _assumed(run, "checkpoint_rate") if run.checkpoint_pause is None else ""
     if cost.checkpoint_steps != cost.best_checkpoint_steps:
         best = format_duration(cost.best_checkpoint_steps * step_time)
-        text += f"; best were {best}"
+        text += f"; the optimal interval is {best}"
     return interval, text
 
 
 def _assumed(run: RunSection, *names: str) -> str:
-    """Says so where one of some keys is left to its default."""
+    """A marker if any of the keys is unset."""
     return "" if run.model_fields_set.issuperset(names) else " (assumed)"

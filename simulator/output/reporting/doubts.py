@@ -1,4 +1,4 @@
-"""Answers that cannot be, and which part of the plan they come from."""
+"""Implausible results, and the part of the plan that causes each."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ if TYPE_CHECKING:
     )
     from rehearsal.simulator.prediction.results.prediction import Prediction
 
-_LONGEST: Seconds = parse_quantity("30 d", "s")  # of a step that anybody waits for
-_LINKS = "the bandwidth and latency of the links, and what is sent"
+_LONGEST: Seconds = parse_quantity("30 d", "s")  # longest plausible step
+_LINKS = "link bandwidth, link latency and message sizes"
 _CAUSES = {
-    "compute_s": "batch.global, the model's dimensions and the device's peak",
+    "compute_s": "batch.global, the model dimensions and the device's peak FLOP/s",
     "exposed_communication_s": _LINKS,
-    "bubble_s": "the pipeline's stages and their times",
-    "synchronization_s": "what makes nodes unlike: stragglers, jitter, pauses",
-    "host_s": "what the profile says of the host",
+    "bubble_s": "the pipeline stages and their times",
+    "synchronization_s": "cluster.stragglers, cluster.jitter and cluster.pauses",
+    "host_s": "the profile's kernel launch times",
     "other_s": "cluster.read_rate",
 }
 
 
 def doubts(result: Prediction) -> list[str]:
-    """Notes on a prediction that cannot be, each with its cause."""
+    """Warnings about an implausible prediction, each with its cause."""
     return [*_too_fast(result), *_too_slow(result)]
 
 
 def _too_fast(result: Prediction) -> Iterator[str]:
     if result.mfu > 1:
-        yield f"an MFU of {result.mfu:.0%} cannot be: {_reason(result)}"
+        yield f"an MFU of {result.mfu:.0%} is impossible: {_reason(result)}"
 
 
 def _reason(result: Prediction) -> str:
-    """Why more FLOP are counted than the devices can do."""
+    """Why the MFU exceeds 100 %."""
     plan = result.job.plan
     for name in ("device_step", "stage_times"):
         if getattr(plan, name) is not None:
-            return f"[{name}] states less time than the FLOP need at the device's peak"
+            return f"[{name}] is shorter than the model's FLOPs take at peak FLOP/s"
     if is_file_name(plan.cluster.device) or plan.cluster.profile:
-        return "the device's file or profile gives kernels more than the peak it states"
+        return "the device file or profile lets kernels exceed the peak FLOP/s"
     if result.job.model.attention != "none":
-        return "attention is counted in full, and most of it is not computed"
-    return "convolutions are counted as products, and run with fewer FLOP"
+        return "MFU counts masked attention FLOPs, which the kernels skip"
+    return "MFU counts convolutions as GEMMs, but Winograd and FFT need fewer FLOPs"
 
 
 def _too_slow(result: Prediction) -> Iterator[str]:
@@ -56,14 +56,14 @@ def _too_slow(result: Prediction) -> Iterator[str]:
     parts = asdict(result.breakdown)
     largest = max(parts, key=parts.__getitem__)
     time = format_quantity(result.step_time_s, "s")
-    yield f"a step of {time} cannot be meant: look at {_CAUSES[largest]}"
+    yield f"a step time of {time} is implausible: check {_CAUSES[largest]}"
 
 
 def collective_doubts(result: CollectiveResult) -> list[str]:
-    """Notes on one collective that cannot be, or says nothing."""
+    """Warnings about an implausible or trivial collective."""
     if result.plan.num_ranks == 1:
-        return ["one device has nobody to send to: name more devices or nodes"]
+        return ["a collective on one rank sends nothing: add devices or nodes"]
     if result.time_s > _LONGEST:
         time = format_quantity(result.time_s, "s")
-        return [f"a collective of {time} cannot be meant: look at {_LINKS}"]
+        return [f"a collective of {time} is implausible: check {_LINKS}"]
     return []

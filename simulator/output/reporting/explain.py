@@ -55,16 +55,23 @@ class _Basis(NamedTuple):
     source: str
 
 
-_HOST = _Basis("the device waits for its host", "rehearsal.simulator.pricing.price")
+LEGEND = "F forward, I input gradient, W weight gradient"
+
+_HOST = _Basis(
+    "the device idles until the CPU launches the next kernel",
+    "rehearsal.simulator.pricing.price",
+)
 _SLOWED = _Basis(
-    "messages beside them take units and bandwidth", "rehearsal.simulator.engines"
+    "overlapped communication takes SMs and memory bandwidth from compute kernels",
+    "rehearsal.simulator.engines",
 )
 _CROWDED = _Basis(
-    "more of them than cores that devices share", "rehearsal.simulator.engines"
+    "more kernels run at once than there are shared CPU cores",
+    "rehearsal.simulator.engines",
 )
-_MEASURED = _Basis("as measured on the machine", "the plan")
+_MEASURED = _Basis("measured time", "the plan")
 _UPDATED = _Basis(
-    "T = both copies + devices · bytes moved / rate of the host",
+    "T = copies to and from the host + devices · bytes moved / host memory bandwidth",
     "rehearsal.simulator.pricing.pricer",
 )
 
@@ -139,15 +146,15 @@ def _path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Basis], Second
         for leaf, time in _timed(job, item, phase):
             if time > 0:
                 times[leaf.name, _basis(job, leaf)] += count * time
-    times["host issues kernels", _HOST] += waiting
-    times["kernels slowed by messages", _SLOWED] += slowed
-    times["kernels in turn on shared cores", _CROWDED] += crowded
+    times["kernel launch overhead", _HOST] += waiting
+    times["overlap slowdown", _SLOWED] += slowed
+    times["CPU core contention", _CROWDED] += crowded
     return times
 
 
 def explain(result: Prediction, *, num_shown: int = 12) -> str:
     """The largest contributions as text, with formula and source."""
-    lines = ["critical path, longest first"]
+    lines = [f"critical path, longest first ({LEGEND})"]
     parts = contributions(result)
     marks, notes = footnotes(parts[:num_shown])
     for part, mark in zip(parts, marks, strict=False):

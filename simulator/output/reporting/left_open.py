@@ -1,8 +1,7 @@
-"""Keys that a plan may say beside its training library, as no default can know them.
+"""Optional settings that `training.library` cannot imply.
 
-They moved predictions of published runs by more than five points when only their model,
-machine and split were written down: what depends on the year of a run, or on how it was
-started.
+They depend on the year of the software or on launch flags. Each moved the prediction of
+a published run by more than five percentage points.
 """
 
 from __future__ import annotations
@@ -18,18 +17,20 @@ _OF_NVIDIA = ("megatron", "nemo")
 _OLDER = {"h100-nemo-2025": "h100-nemo", "h100-2025": "h100"}
 """Profiles of a library's software before 2025, by those that it has by itself."""
 _WHOLE = 3
-"""Stage of ZeRO that divides weights, too."""
+"""The ZeRO stage that also shards parameters."""
 
 
 def left_open_notes(plan: Plan) -> list[str]:
-    """What else a plan under a library might say, in one note."""
+    """One note on the optional settings of the plan's library."""
     library = plan.training.library
     if library is None or plan.stage_times or plan.device_step:
         return []
     if not has_attention(plan.build_model()):
         return []
     found = [*_of_split(plan), *_of_year(plan)]
-    return [f"if the run had it, write {'; '.join(found)}"] * bool(found)
+    return [f"optional settings, if your job uses them: {'; '.join(found)}"] * bool(
+        found
+    )
 
 
 def _of_split(plan: Plan) -> Iterator[str]:
@@ -44,7 +45,7 @@ def _of_split(plan: Plan) -> Iterator[str]:
         yield "model.fused_loss = true"
     blocks = len(plan.build_model().layers) - 2
     if "schedule" not in mesh.model_fields_set and 1 < mesh.pipeline < blocks:
-        yield 'parallelism.schedule = "interleaved" and virtual_stages'
+        yield 'parallelism.schedule = "interleaved" with virtual_stages'
 
 
 def _of_year(plan: Plan) -> Iterator[str]:
@@ -57,14 +58,14 @@ def _of_year(plan: Plan) -> Iterator[str]:
         if not is_said and "bf16" in catalogue.device(cluster.device).peak:
             yield 'model.attention = "flash" (most runs since 2023)'
     elif is_open and is_a100 and cluster.profile is None:
-        yield 'cluster.profile = "a100-2022" (FlashAttention of 2022)'
+        yield 'cluster.profile = "a100-2022" (FlashAttention 1)'
         if not is_said:
-            yield 'model.attention = "materialized" (before that)'
+            yield 'model.attention = "materialized" (no FlashAttention)'
     is_whole = plan.training.library == "deepspeed" and plan.parallelism.zero == _WHOLE
     if is_open and is_a100 and is_whole:
-        yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 of that year)'
+        yield 'cluster.profile = "deepspeed-2021" (ZeRO-3 as of 2021)'
     if is_open and cluster.profile in _OLDER:
-        yield f'cluster.profile = "{_OLDER[cluster.profile]}" (before 2025)'
+        yield f'cluster.profile = "{_OLDER[cluster.profile]}" (software before 2025)'
 
 
 def _has_fp8(plan: Plan) -> bool:

@@ -1,23 +1,25 @@
-"""What a report says of the messages of a step: a line for each kind."""
+"""The report's communication table: one line per collective and process group."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from rehearsal.simulator.output.reporting.columns import aligned
+from rehearsal.simulator.output.reporting.terms import GROUP_NAMES, cluster_noun
 from rehearsal.simulator.prediction.results.messages import Kind, Messages, mean_count
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.transfers import WorkerMessages
 from rehearsal.topologies.units import Bytes, Count, format_quantity
 
 _MOST_LINES = 8
+_SENDS = {"send F": "send forward", "send B": "send backward"}
 
 
 def messages_text(result: Prediction) -> str:
-    """A table of messages, those first that the step waits for longest.
+    """The communication table, sorted by exposed time.
 
-    Exchanges between workers lead the table. Sizes that are run alike share a line.
-    Algorithms are shown where there is a choice.
+    Exchanges between workers come first. Sizes with the same algorithm and protocol
+    share a line. The algorithm is shown if there was a choice.
     """
     rows, slowed = result.messages
     alike: dict[Kind, list[Messages]] = {}
@@ -28,11 +30,11 @@ def messages_text(result: Prediction) -> str:
     kinds = sorted(alike.items(), key=lambda one: _rank(*one))
     has_choice = _has_choice(result)
     shown = kinds[:_MOST_LINES]
-    cells: list[tuple[str, ...]] = [("", "", "count", "each", "alone", "exposed")]
+    cells: list[tuple[str, ...]] = [("", "group", "calls", "size", "total", "exposed")]
     cells += [_cells(kind, alike) for kind, alike in shown]
     if slowed:
         time = format_quantity(slowed, "s")
-        cells.append(("kernels beside them", "", "", "", "", time))
+        cells.append(("overlap slowdown", "", "", "", "", time))
     ways = ["", *(_remark(*each, has_choice=has_choice) for each in shown), ""]
     lines = [
         f"    {line}  {way}".rstrip()
@@ -41,18 +43,30 @@ def messages_text(result: Prediction) -> str:
     rest = kinds[_MOST_LINES:]
     if rest:
         exposed = format_quantity(sum(_exposed(alike) for _, alike in rest), "s")
-        lines.append(f"    and {len(rest)} more kinds, {exposed} exposed")
-    title = "  messages (count of a device that takes part, mean times over devices)"
+        lines.append(f"    and {len(rest)} more, {exposed} exposed")
+    noun = cluster_noun(result.plan.cluster)
+    title = f"  communication per step (calls per rank, mean times over {noun}s)"
     return "\n".join([title, *lines])
 
 
+def message_name(row: Messages) -> str:
+    """A collective and its process group, such as `TP all-reduce`."""
+    if isinstance(row, WorkerMessages):
+        return f"{row.kind.name} between workers"
+    return f"{_group(row)} {row.kind.op}"
+
+
+def _group(row: Messages) -> str:
+    if isinstance(row, WorkerMessages):
+        return "workers"
+    return GROUP_NAMES.get(row.kind.axis, row.kind.axis)
+
+
 def _cells(kind: Kind, alike: Sequence[Messages]) -> tuple[str, ...]:
-    axis = kind.axis if kind.op == "send" else f"{kind.axis} {kind.ranks}"
-    if _is_between_workers(alike):
-        axis = f"workers {kind.ranks}"
+    is_pair = kind.op == "send" and not _is_between_workers(alike)
     return (
-        kind.name,
-        axis,
+        _SENDS.get(kind.name, kind.name),
+        _group(alike[0]) + f" {kind.ranks}" * (not is_pair),
         _number(mean_count(alike)),
         _sizes([row.kind.bytes for row in alike]),
         format_quantity(_alone(alike), "s"),
@@ -61,7 +75,7 @@ def _cells(kind: Kind, alike: Sequence[Messages]) -> tuple[str, ...]:
 
 
 def _rank(kind: Kind, alike: Sequence[Messages]) -> tuple[bool, float, float, str]:
-    """Place in the table; last bits of a time do not tell messages apart."""
+    """Sort key; times are rounded so that float noise does not reorder rows."""
     exposed, alone = (float(f"{t:.9g}") for t in (_exposed(alike), _alone(alike)))
     return not _is_between_workers(alike), -exposed, -alone, kind.name
 

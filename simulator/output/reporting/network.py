@@ -1,4 +1,4 @@
-"""What a report says of a network: how it looks, its ring, its busiest links.
+"""The report's network section: topology, ring order and busiest links.
 
 Loaded only for results on a graph, whose figures are NumPy's.
 """
@@ -29,17 +29,20 @@ _MOST_DESCRIBED = 512  # devices; figures of large graphs take seconds
 def network_text(result: Prediction) -> str:
     """Report on the network."""
     builder = routed_workload(result).builder
-    lines = network_lines(builder, approximate_of(builder), busiest(result, 3), "step")
+    lines = network_lines(builder, approximate_of(builder), busiest(result, 3))
     others = [_others(one) for one in result.job.plan.cluster.background]
     if others:
-        lines = chain(lines, [f"  beside it, not counted: {'; '.join(others)}"])
+        lines = chain(
+            lines,
+            [f"  background traffic (not counted above): {'; '.join(others)}"],
+        )
     return "\n".join(f"  {line}" for line in lines)
 
 
 def _others(section: BackgroundSection) -> str:
     """Cross traffic in words."""
     if section.plan is not None:
-        return f"{Path(section.plan).name} from node {section.first_node} on"
+        return f"{Path(section.plan).name} starting at node {section.first_node}"
     ends = f"node {section.from_} → node {section.to}"
     if section.rate is not None:
         return f"{ends} at {format_quantity(section.rate, 'B/s')}"
@@ -56,7 +59,6 @@ def network_lines(
     builder: TrafficBuilder,
     approximate: list[str],
     links: Iterable[BusyLink],
-    span: str,
 ) -> Iterator[str]:
     """Lines of the report on a network and its traffic.
 
@@ -64,7 +66,6 @@ def network_lines(
         builder: that carried it.
         approximate: what is not exact, and why.
         links: first the busiest.
-        span: that utilization refers to, such as `step`.
     """
     router = builder.router
     if router.num_endpoints <= _MOST_DESCRIBED:
@@ -72,13 +73,13 @@ def network_lines(
         yield f"network: {first}"
         yield from (f"  {line}" for line in others)
     else:
-        yield f"network: {router.num_endpoints:,} devices"
+        yield f"network: {router.num_endpoints:,} endpoints"
     orders = list(builder.rings.orders.values())
     if orders:
-        yield f"  ring order {_shown(orders[0].hosts)}{_gain(orders[0])}"
+        yield f"  ring order of nodes: {_shown(orders[0].hosts)}{_gain(orders[0])}"
     for link in links:
         carried = format_quantity(link.bytes, "B")
-        yield f"  {link.name:<25}{carried:>9}{link.utilization:>8.1%} of the {span}"
+        yield f"  {link.name:<25}{carried:>9}{link.utilization:>8.1%} utilization"
     for text in approximate[:_MOST_APPROXIMATE]:
         yield f"  approximate: {text}"
     if len(approximate) > _MOST_APPROXIMATE:
@@ -92,4 +93,6 @@ def _shown(hosts: tuple[int, ...]) -> str:
 
 def _gain(order: RingOrder) -> str:
     gain = order.given_load / order.load if order.load else 1.0
-    return f"; in rank order its busiest link would carry {gain:.3g} x" * (gain > 1.001)
+    return f"; rank order would put {gain:.3g}x the load on the busiest link" * (
+        gain > 1.001
+    )

@@ -1,17 +1,20 @@
-"""What a person should know about a plan before reading numbers from it."""
+"""Notes on a plan: defaults, keys without effect, and what is not modelled."""
 
 # ruff: noqa: PLC0415 - a plan on a switch loads no graphs
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from rehearsal.simulator.lowering.replicas.scheme import scheme_of
+from rehearsal.simulator.output.reporting.defaults import (
+    chosen_defaults,
+    default_warnings,
+)
 from rehearsal.simulator.output.reporting.left_open import left_open_notes
+from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.simulator.planning.building import build_model
-from rehearsal.simulator.planning.hardware import build_cluster
-from rehearsal.simulator.planning.host_memory import HOST_MEMORY
 from rehearsal.simulator.planning.libraries import library_defaults
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
@@ -24,7 +27,6 @@ from rehearsal.topologies.profile_file import ignored_keys, load_profile
 from rehearsal.topologies.units import format_quantity
 
 _MAX_NODES = 4096  # beyond, routes are not looked at just to say something
-_MANY = 8  # devices of a node, which then often has several adapters
 _MOST_KEYS = 8
 _IDLE_ON_A_SWITCH = ("hop_latency", "routing", "multipath")
 
@@ -37,7 +39,7 @@ def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
         *node_file_notes(plan.cluster),
         *library_notes(plan),
         *left_open_notes(plan),
-        *adapter_notes(plan),
+        *default_warnings(plan),
         *profile_notes(plan),
         *link_notes(plan),
         *algorithm_notes(plan),
@@ -55,93 +57,54 @@ def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
 
 
 def unused_notes(reasons: Mapping[str, str]) -> list[str]:
-    """A note for each written key that does not change the prediction."""
-    return [f"{key} changes nothing: {reason}" for key, reason in reasons.items()]
+    """A note for each written key that does not affect the prediction."""
+    return [f"{key} has no effect: {reason}" for key, reason in reasons.items()]
 
 
 def engine_notes(plan: Plan, engine: str) -> list[str]:
-    """Notes on what an engine leaves out of a plan."""
+    """Notes on what the engine does not model."""
     if engine != "analytical":
         return []
-    alone = "the analytical engine prices"
-    notes = [f"{alone} messages alone: cross traffic is left out"]
-    shared = [f"{alone} kernels alone: that devices share cores is left out"]
+    ignores = "the analytical engine ignores"
+    notes = [f"{ignores} background traffic; the event engine models it"]
+    shared = [f"{ignores} cluster.shared_cores; the event engine models it"]
     cluster = plan.cluster
     return notes * bool(cluster.background) + shared * bool(cluster.shared_cores)
 
 
 def state_notes(plan: Plan) -> list[str]:
-    """Notes on what a plan's replicas hold."""
+    """Notes on the model states that each data-parallel rank holds."""
     return scheme_of(plan).notes()
 
 
 def model_notes(plan: Plan) -> list[str]:
-    """What a plan's network has in its own file and not in the prediction."""
+    """Features of the model's file that are not modelled."""
     source = plan.model.file and Path(plan.model.file).name
     return [f"{source}: {note}" for note in build_model(plan.model).notes]
 
 
 def node_file_notes(cluster: ClusterSection) -> list[str]:
-    """What the file of a cluster's nodes says of them."""
+    """What was read from the node topology file."""
     file, network = cluster.read_topology_file(), cluster.network
     if file is None:
         return []
-    links = f"{cluster.fabric} between them" if cluster.fabric else ""
-    parts = [f"{cluster.devices_per_node} devices in a node", *([links] * bool(links))]
+    links = f"connected by {cluster.fabric}" if cluster.fabric else ""
+    devices = counted(cluster.devices_per_node, cluster_noun(cluster))
+    parts = [f"{devices} per node", *([links] * bool(links))]
     if file.inside.adapters and network and cluster.nodes > 1:
         used, listed = network.adapters_per_node, file.inside.adapters
-        parts.append(f"{used} of its {listed} adapters join nodes")
+        parts.append(f"{used} of {listed} NICs used between nodes")
     return [f"{Path(cluster.topology_file or '').name}: {', '.join(parts)}"]
 
 
 def left_out_notes(*plans: Plan) -> list[str]:
-    """What was taken for keys that plans leave out, where it moves the answer."""
-    micro = [p.batch.micro for p in plans if "micro" not in p.batch.model_fields_set]
-    taken = []
-    if micro:
-        sizes = dict.fromkeys((min(micro), max(micro)))
-        sizes_text = " to ".join(map(str, sizes))
-        taken.append(f"micro-batches of {sizes_text}, chosen for speed and memory")
-    taken += dict.fromkeys(text for plan in plans for text in _taken(plan))
-    return [f"left out of the plan, and taken as usual: {'; '.join(taken)}"] * bool(
-        taken
-    )
-
-
-def _taken(plan: Plan) -> Iterator[str]:
-    """What one plan was given beside its micro-batches."""
-    mesh, cluster, network = plan.parallelism, plan.cluster, plan.cluster.network
-    if mesh.zero and not ("zero" in mesh.model_fields_set or plan.training.library):
-        where = " in each node" if mesh.shard < mesh.replicas else ""
-        yield f"parallelism.zero = {mesh.zero}{where}, the fastest layout that fits"
-    has_file = cluster.topology_file is not None
-    if _recomputes_to_fit(plan):
-        yield 'parallelism.recompute = "full", to make room for activations'
-    if cluster.fabric and not has_file and "fabric" not in cluster.model_fields_set:
-        yield f"{cluster.fabric} in a node"
-    if (
-        cluster.peer_to_peer is None
-        and cluster.devices_per_node > 1
-        and build_cluster(cluster).fabric.name == HOST_MEMORY
-    ):
-        yield f"{cluster.device} exchange through their host's memory"
-    if network and "network" not in cluster.model_fields_set:
-        if not has_file and "devices_per_node" not in cluster.model_fields_set:
-            yield "one device a node (cluster.devices_per_node)"
-        yield f"{network.adapters_per_node} x {network.link} on each"
-
-
-def _recomputes_to_fit(plan: Plan) -> bool:
-    """Whether blocks are computed again, which neither plan nor library says."""
-    mesh = plan.parallelism
-    is_given = "recompute" in mesh.model_fields_set
-    return mesh.recompute == "full" and not (
-        is_given or "parallelism.recompute" in library_defaults(dict(plan))
-    )
+    """One note on the defaults that change the answer."""
+    chosen = chosen_defaults(*plans)
+    return [f"defaults used: {'; '.join(chosen)}"] * bool(chosen)
 
 
 def library_notes(plan: Plan) -> list[str]:
-    """What the plan's library sets of what the plan leaves out."""
+    """Values that `training.library` gives to unset keys."""
     taken = []
     for key, value in library_defaults(dict(plan)).items():
         section, _, name = key.partition(".")
@@ -154,21 +117,8 @@ def library_notes(plan: Plan) -> list[str]:
     return [f'library = "{plan.training.library}" sets {", ".join(taken)}']
 
 
-def adapter_notes(plan: Plan) -> list[str]:
-    """That several devices share one adapter which the plan did not ask for."""
-    cluster, network = plan.cluster, plan.cluster.network
-    if network is None or cluster.nodes == 1 or cluster.devices_per_node < _MANY:
-        return []
-    if "adapters_per_node" in network.model_fields_set:
-        return []
-    sharing = f"the {cluster.devices_per_node} devices of a node share one adapter"
-    if network.adapters_per_node == cluster.devices_per_node:
-        sharing = "each device has one, as such nodes are sold"
-    return [f"cluster.network.adapters_per_node is left out: {sharing}"]
-
-
 def profile_notes(plan: Plan) -> list[str]:
-    """That a profile's file says what nobody reads."""
+    """Notes on unknown keys in profile files."""
     notes = []
     profiles = (plan.cluster.profile, plan.build_cluster().device.profile)
     for name in dict.fromkeys(filter(None, profiles)):
@@ -195,28 +145,28 @@ def link_notes(plan: Plan) -> list[str]:
     if whole > most:
         copied, offered = (format_quantity(r, "B/s") for r in (most, whole))
         notes.append(
-            f"{network.link} is TCP: the processors of a node copy {copied}, however "
-            f"much its adapters carry ({offered}); roce links have no such copies"
+            f"{network.link} uses TCP: CPU copies limit a node to {copied}, although "
+            f"its NICs carry {offered}; RoCE links (roce-*) avoid the copies"
         )
     is_alone = network.topology == "switch" or "bandwidth" in network.model_fields_set
     if sheet.cables > 1 and not is_alone:
         each = format_quantity(rate / sheet.cables, "B/s")
         notes.append(
-            f'every cable of the topology "{network.topology}" is a whole '
-            f"{network.link}, whose {sheet.cables} cables have "
-            f"{format_quantity(rate, 'B/s')} together; write "
-            f'cluster.network.bandwidth = "{each}" for one of them'
+            f'each link of the topology "{network.topology}" gets the full '
+            f"{format_quantity(rate, 'B/s')} of {network.link}, the sum of its "
+            f"{sheet.cables} cables; for one cable per link, set "
+            f'cluster.network.bandwidth = "{each}"'
         )
     return notes
 
 
 def algorithm_notes(plan: Plan) -> list[str]:
-    """That no all-reduce takes the algorithm that a plan asks for."""
+    """A note if the plan sets an all-reduce algorithm but uses no all-reduce."""
     sync, instead = plan.synchronization, scheme_of(plan).sums_otherwise
     is_asked = "algorithm" in sync.model_fields_set and sync.algorithm != "ring"
     if not is_asked or not instead:
         return []
-    return [f"synchronization.algorithm is for all-reduce: {instead}"]
+    return [f"synchronization.algorithm applies only to all-reduce: {instead}"]
 
 
 def topology_notes(plan: Plan) -> list[str]:
@@ -233,7 +183,7 @@ def topology_notes(plan: Plan) -> list[str]:
     if sync.spec.is_relaxed and workers.nodes > 1:
         return []  # there is a ring in each worker, and several between them
     reason = _reason(plan, network)
-    return [f'the topology "{network.topology}" cannot matter: {reason}'] * bool(reason)
+    return [f'the topology "{network.topology}" has no effect: {reason}'] * bool(reason)
 
 
 def _of_switch(plan: Plan, network: NetworkSection) -> list[str]:
@@ -241,19 +191,19 @@ def _of_switch(plan: Plan, network: NetworkSection) -> list[str]:
     keys = [f"cluster.network.{n}" for n in _IDLE_ON_A_SWITCH if n in set_here]
     if not isinstance(plan.synchronization.ring_order, str):
         keys.append("synchronization.ring_order")
-    why = 'on a "switch" every pair of nodes has a path of its own'
-    return [f"{key} changes nothing: {why}" for key in keys]
+    why = 'topology = "switch" is non-blocking and has no routes to choose'
+    return [f"{key} has no effect: {why}" for key in keys]
 
 
 def _reason(plan: Plan, network: NetworkSection) -> str:
     """Reason why every topology gives the same; empty if it may not."""
     cluster = plan.cluster
     if cluster.nodes == 1:
-        return "the plan has one node, and nothing leaves it"
+        return "there is only one node"
     if cluster.background:
         return ""
     if cluster.nodes == 2 and network.topology != "file":
-        return "the plan has two nodes, and so one pair that communicates"
+        return "there are only two nodes, so no traffic competes for links"
     is_one_ring = (
         plan.parallelism.pipeline * plan.parallelism.expert == 1
         and plan.parallelism.context == 1
@@ -265,8 +215,8 @@ def _reason(plan: Plan, network: NetworkSection) -> str:
     )
     if is_one_ring and _has_links_of_its_own(plan):
         return (
-            "all that leaves a node is one ring, and every hop of it has links of "
-            "its own, as on a switch"
+            "all inter-node traffic is one ring whose hops share no link, as on a "
+            "non-blocking switch"
         )
     return ""
 

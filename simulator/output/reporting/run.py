@@ -1,9 +1,10 @@
-"""What the report says of workers that do not wait for each other."""
+"""The report's section on the workers of local SGD and asynchronous schemes."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.topologies.units import format_quantity
 
 if TYPE_CHECKING:
@@ -13,36 +14,38 @@ if TYPE_CHECKING:
 def run_text(run: RunRecord) -> str:
     """Workers, their speed, and how stale their gradients are."""
     workers, scheme = run.workers, run.plan.synchronization.scheme
-    whose = f"workers of {workers.devices} device{'s' * (workers.devices > 1)}"
+    whose = (
+        f"workers of {counted(workers.devices, cluster_noun(run.plan.cluster))} each"
+    )
     if run.plan.synchronization.spec.shares_memory:
         whose = "threads"
     speeds = sorted(pace.steps for pace in run.paces if pace.steps)
     alone = 1 / run.step_time_s
     lines = [
-        f"  {workers.count} {whose} under {scheme}",
-        f"    a worker's own step      {format_quantity(run.step_time_s, 's')}",
-        f"    speed over one alone     {run.steps_per_s / alone:.1f}",
-        f"    workers compute          {run.computing:.1%} of their time",
+        f"  {workers.count} {whose}, scheme {scheme}",
+        f"    local step time          {format_quantity(run.step_time_s, 's')}",
+        f"    speedup over one worker  {run.steps_per_s / alone:.1f}x",
+        f"    time in local steps      {run.computing:.1%}",
     ]
     if speeds[0] < (1 - _ALIKE) * speeds[-1]:
         slow, fast = (
             format_quantity(1 / rate, "s") for rate in (speeds[0], speeds[-1])
         )
-        lines.append(f"    a step with exchanges    {fast} … {slow}")
+        lines.append(f"    step time with sync      {fast} … {slow}")
     if idle := workers.count - len(speeds):
-        lines.append(f"    workers without work     {idle}")
+        lines.append(f"    idle workers             {idle}")
     if run.lost:
-        lines.append(f"    steps nobody used        {run.lost:.1%}")
+        lines.append(f"    discarded steps          {run.lost:.1%}")
     stale = run.all_staleness
     if stale.max:
         lines.append(
-            f"    updates come late by     {stale.mean:.1f} others on average,"
-            f" {stale.p99:.0f} in 1 % of cases, {stale.max:.0f} at most"
+            f"    staleness in updates     mean {stale.mean:.1f},"
+            f" p99 {stale.p99:.0f}, max {stale.max:.0f}"
         )
     if run.links is not None:
         for name, rate, share in run.links.busiest(_SHOWN):
             carried = format_quantity(rate, "B/s")
-            lines.append(f"    {name:<25}{carried:>10}, {share:.1%} of its bandwidth")
+            lines.append(f"    {name:<25}{carried:>10}, {share:.1%} utilization")
     return "\n".join(lines)
 
 

@@ -69,9 +69,8 @@ def kind_of(
     if not is_paced(plan):
         if cluster.device.architecture in _EARLY:
             return "early-device"
-        names = fitted.get(network_of(model), frozenset())
-        has_kernels = not names.isdisjoint((profile.name, *profile.bases))
-        if not has_kernels or not _has_links(cluster, profile):
+        has_kernels = has_fitted_kernels(model, profile, fitted)
+        if not has_kernels or not has_measured_links(cluster, profile):
             return "other-hardware"
     if plan.is_run or plan.cluster.has_graph:
         return "assumed"
@@ -88,8 +87,16 @@ def collective_kind(num_nodes: Count) -> Kind:
     return "collective" if num_nodes == 1 else "collective-nodes"
 
 
-def _has_links(cluster: Cluster, profile: Profile) -> bool:
-    """Whether published steps were sent over such links, by what the profile knows."""
+def has_fitted_kernels(
+    model: Model, profile: Profile, fitted: Mapping[str, frozenset[str]]
+) -> bool:
+    """Whether the profile or a parent was fitted to training steps of such models."""
+    names = fitted.get(network_of(model), frozenset())
+    return not names.isdisjoint((profile.name, *profile.bases))
+
+
+def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
+    """Whether the profile has measurements for the cluster's links."""
     inside, between = cluster.fabric, cluster.network
     return (cluster.devices_per_node == 1 or inside.name in profile.links) and (
         cluster.num_nodes == 1

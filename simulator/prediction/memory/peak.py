@@ -61,10 +61,10 @@ from rehearsal.topologies.units import Bytes, Count, Ratio
 __all__ = ["Memory", "Peak", "least", "memory", "peak", "step_peak"]
 
 _WORDS: Mapping[Kind, str] = {
-    "F": "forward",
-    "B": "backward",
-    "I": "backward for inputs",
-    "W": "backward for weights",
+    "F": "forward pass",
+    "B": "backward pass",
+    "I": "input-gradient pass",
+    "W": "weight-gradient pass",
 }
 
 
@@ -293,7 +293,7 @@ def _passes(direction: Kind, *, is_repeated: bool) -> tuple[Kind, ...]:
 def _in_words(moment: Moment) -> str:
     """Description of a moment."""
     if moment.action is None:
-        return "step of the optimizer"
+        return "optimizer step"
     stage, kind, microbatch = moment.action
     place = f"{_WORDS[kind]} of stage {stage}, micro-batch {microbatch}"
-    return f"{place}, at {moment.layer}" if moment.layer else place
+    return f"{place} ({moment.layer})" if moment.layer else place

@@ -16,6 +16,7 @@ from rehearsal.simulator.prediction.results.long_step import Rounds
 from rehearsal.simulator.prediction.results.messages import Messages, rounds_messages
 from rehearsal.simulator.prediction.results.metrics import Breakdown, LedgerRow
 from rehearsal.simulator.prediction.results.timeline import Timeline
+from rehearsal.simulator.prediction.results.utilization import unmasked_share
 from rehearsal.simulator.prediction.step.job import Job
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.hardware import Cluster, Device
@@ -41,32 +42,34 @@ ENGINES: tuple[Engine, ...] = get_args(Engine)
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Prediction:
-    """A prediction of one training step.
+    """The predicted time, throughput and memory of one training step.
 
     Fields:
-        status: `out_of_memory` when more is predicted than the devices have; the time
-            is then what it would be if it fitted. `fits` says how sure that is.
-        engine: which engine predicted.
+        status: `out_of_memory` if the predicted peak exceeds device memory. The times
+            then assume that the job fits. `fits` also allows for prediction error.
+        engine: `event` or `analytical`.
         step_time_s: time of one optimizer step [s].
         samples_per_s, tokens_per_s: throughput of the whole job.
-        mfu: model FLOP/s over peak; its convention is `job.model.attention` [1].
-        hfu: the same with the FLOP that recomputation repeats [1].
-        world_size: devices [1].
-        memory_peak_bytes: on the fullest device, with context and libraries [B].
-        memory: its parts.
-        memory_rank: pipeline rank of the fullest device.
-        memory_when: the moment at which it is fullest.
-        breakdown: parts of the step, which add up to it.
-        ledger: what is sent, by pattern and axis.
-        interval_s: where the measured time would lie in nine of ten cases [s].
-        interval_kind: whose errors that rests on; see `prediction/intervals/kinds.py`.
-        is_interval_measured: whether such plans are among them.
+        mfu: model FLOPs utilization, counting the full attention matrix [1].
+        hfu: hardware FLOPs utilization, which also counts recomputation [1].
+        world_size: number of devices [1].
+        memory_peak_bytes: highest peak of any device, including the CUDA context [B].
+        memory: the peak, split into weights, gradients, activations and so on.
+        memory_rank: pipeline rank that has the peak.
+        memory_when: the pass during which the peak occurs.
+        breakdown: compute, exposed communication, bubble and waits; they sum to the
+            step time.
+        ledger: bytes and calls per step, by collective and mesh axis.
+        interval_s: 90 % prediction interval of the step time [s]. It comes from runs
+            that the model was tuned on and is too narrow for new jobs.
+        interval_kind: the class of published runs whose errors give the interval.
+        is_interval_measured: whether those runs resemble this job.
         provenance: versions, seed, profile and plan hash.
-        job: the priced workload behind it.
-        timeline: its spans.
-        rounds: that say all about a long step; None if it was run whole.
-        run: of workers that do not wait for each other, if there are any; `job`,
-            `ledger` and `timeline` are then of one worker's own step.
+        job: the workload that was simulated, with the time of each op.
+        timeline: start and end of each op.
+        rounds: the short steps from which a long step was extrapolated, or None.
+        run: the simulated run of asynchronous, local-SGD or heterogeneous workers, or
+            None. If set, `job`, `ledger` and `timeline` describe one worker's step.
     """
 
     status: Status
@@ -94,12 +97,12 @@ class Prediction:
 
     @property
     def plan(self) -> Plan:
-        """Plan of everything, whose parts `job` may be."""
+        """The plan of the whole job; `job.plan` may describe a single worker."""
         return self.job.plan if self.run is None else self.run.plan
 
     @property
     def cluster(self) -> Cluster:
-        """Hardware of everything."""
+        """The hardware of the whole job."""
         return self.job.cluster if self.run is None else self.run.cluster
 
     @property
@@ -114,12 +117,12 @@ class Prediction:
 
     @property
     def fits(self) -> Fit:
-        """Whether the fullest device has enough memory, or is close to it."""
+        """`yes`, `no` (OOM), or `close` if the capacity is within prediction error."""
         return fit(self.memory, self.memory_device.memory)
 
     @property
     def cost(self) -> RunCost | None:
-        """Days, money and energy of the whole run; None if the plan has no `[run]`.
+        """Time, cost and energy of the full run; None if the plan has no `[run]`.
 
         Raises:
             Infeasible: failures come faster than checkpoints.
@@ -132,12 +135,17 @@ class Prediction:
 
     @property
     def device_flop_per_s(self) -> FlopPerSecond:
-        """Model FLOP/s of a device, as Megatron-LM and torchtitan print it."""
+        """Model FLOP/s per device, as torchtitan prints it."""
         return self.mfu * mean_peak(self.plan)
 
     @property
+    def causal_mfu(self) -> Ratio:
+        """MFU with causal attention FLOPs halved, as the mask skips the rest [1]."""
+        return self.mfu * unmasked_share(self.job.model)
+
+    @property
     def link_bytes(self) -> Floats | None:
-        """Bytes that the step puts on every link of its graph; None without one [B]."""
+        """Bytes per step on each link; None without a topology graph [B]."""
         if self.routed is None:
             return None
         from rehearsal.simulator.prediction.results.links import link_bytes  # noqa: PLC0415 - NumPy
@@ -146,23 +154,23 @@ class Prediction:
 
     @property
     def known_from(self) -> Rounds:
-        """Short steps that say all about this one, or the step itself."""
+        """The short steps that this one is extrapolated from, or the step itself."""
         step = (self.job, self.timeline)
         return self.rounds or Rounds(step, step, 0)
 
     @property
     def routed(self) -> RoutedWorkload | None:
-        """Some rounds of messages on the links of a graph; None without one."""
+        """Messages routed over the topology graph; None without one."""
         return self.known_from.one_more[0].routed
 
     @property
     def messages(self) -> tuple[list[Messages], Seconds]:
-        """Messages of the step by kind, and what kernels lose beside them [s]."""
+        """Communication by kind, and the compute slowdown from overlap [s]."""
         rows, slowed = rounds_messages(self.known_from)
         return [*rows, *(self.run.messages if self.run else ())], slowed
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """The object that `--json` prints, in SI base units."""
         network = {}
         messages, slowed = self.messages
         if self.routed is not None:
@@ -206,13 +214,13 @@ class Prediction:
         }
 
     def _staleness(self) -> dict[str, float]:
-        """Updates that gradients come late; none where all replicas agree."""
+        """Gradient staleness in updates; zero for synchronous training."""
         if self.run is None:
             return {"mean": 0.0, "p50": 0.0, "p99": 0.0, "max": 0.0}
         return self.run.all_staleness._asdict()
 
     def _remedy(self) -> dict[str, Any]:
-        """The nearest change that would fit, where the plan does not."""
+        """On OOM, the cheapest change that fits."""
         if self.status != "out_of_memory":
             return {}
         from rehearsal.simulator.prediction.memory.remedy import remedy  # noqa: PLC0415 - only where it is asked
@@ -226,4 +234,4 @@ class Prediction:
     def __repr__(self) -> str:
         """One line; the spans behind it are too many to print."""
         time = format_quantity(self.step_time_s, "s")
-        return f"<Result {self.status}: {time} a step, engine {self.engine}>"
+        return f"<Result {self.status}: {time} per step, engine {self.engine}>"

@@ -44,10 +44,10 @@ def spread_text(spread: dict[str, object]) -> str:
     text = f"step time {_times_text(spread['step_time_s'])}"
     if "run_time_s" in spread:
         run = _times_text(spread["run_time_s"], format_duration)
-        text += f"; with failures drawn, the run {run}"
+        text += f"; full run with random failures {run}"
     if "run_money" in spread:
-        text += f" and {_times_text(spread['run_money'], dollars)}"
-    return f"  {spread['count']} predictions, each with noise of its own: {text}"
+        text += f", cost {_times_text(spread['run_money'], dollars)}"
+    return f"  {spread['count']} Monte Carlo trials, median {text}"
 
 
 def _times_text(

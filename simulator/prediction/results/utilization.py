@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import lru_cache
+from itertools import groupby
 
+from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.model import Layer, Model
+from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.models.work import Share
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     repeated_operators,
@@ -58,6 +61,31 @@ def model_flop(job: ScheduledPlan) -> Flop:
 def _sample_flop(model: Model) -> Flop:
     """FLOP of both passes of a sample."""
     return model.forward_flop() + model.backward_flop()
+
+
+@lru_cache(maxsize=64)
+def unmasked_share(model: Model) -> Ratio:
+    """Share of the model FLOPs that remains if causal attention counts half."""
+    counts = Counter(model.layers)
+    masked = sum(count * _masked_flop(layer) for layer, count in counts.items())
+    return 1 - masked / _sample_flop(model) if masked else 1.0
+
+
+def _masked_flop(layer: Layer) -> Flop:
+    """FLOPs of one sample above the diagonal of a layer's causal attention."""
+    share, flop = Share(samples=1), 0.0
+    # A decoder layer can hold causal self-attention and unmasked cross-attention.
+    for is_core, group in groupby(layer.operators, lambda op: op.is_core_attention):
+        ops = list(group)
+        if is_core and any(
+            isinstance(op, FlashAttention | MaskedSoftmax) and op.is_causal
+            for op in ops
+        ):
+            works = (
+                w for op in ops for w in (*op.forward(share), *op.backward_input(share))
+            )
+            flop += sum(work.flop for work in works) / 2
+    return flop
 
 
 def hardware_flop(job: ScheduledPlan) -> Flop:
