@@ -3,16 +3,22 @@
 import ast
 import sys
 from functools import cache
-from graphlib import TopologicalSorter
 from pathlib import Path
 
+import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[1]
 MAY_IMPORT = {"models": "", "topologies": "", "simulator": "models topologies"}
 MAY_IMPORT["calibration"] = "models topologies simulator"
 OURS = set(MAY_IMPORT)
-LATER = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+# The parts of simulator/, lowest first, as in docs/architecture.md.
+LAYERS = [
+    *("version", "errors", "process", "primitives", "cost_models", "planning"),
+    *("lowering", "pricing", "engines", "prediction", "output", "api", "analyses"),
+    *("interop", "cli"),
+]
+LATER = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 # Heavy things, and the only modules that may load them, wherever in the file.
 HEAVY = {
@@ -54,7 +60,7 @@ def modules_of(source, *, at_load_only=False):
     """The same with full names and all their parents."""
     return {
         ".".join(name.split(".")[: depth + 1])
-        for node in _statements(ast.parse(source), at_load_only=at_load_only)
+        for node in _statements(parse(source), at_load_only=at_load_only)
         for name in _names(node)
         for depth in range(name.count(".") + 1)
     }
@@ -70,17 +76,22 @@ def _names(node):
     return [name.removeprefix("rehearsal.") for name in names]
 
 
-def _statements(node, *, at_load_only):
+def _statements(node, *, at_load_only, typing=True):
     for child in ast.iter_child_nodes(node):
-        is_later = isinstance(child, LATER)
         test = child.test if isinstance(child, ast.If) else None
         is_typing = isinstance(test, ast.Name) and test.id == "TYPE_CHECKING"
-        if at_load_only and (is_later or is_typing):
+        if isinstance(child, ast.expr) or (at_load_only and isinstance(child, LATER)):
+            continue
+        if is_typing and (at_load_only or not typing):
             continue
         yield child
-        yield from _statements(child, at_load_only=at_load_only)
+        yield from _statements(child, at_load_only=at_load_only, typing=typing)
 
 
+parse = cache(ast.parse)
+
+
+@cache
 def read(path):
     return path.read_text(encoding="utf-8")
 
@@ -93,32 +104,78 @@ def test_imports_run_one_way(package):
         assert not reversed_, f"{path.relative_to(ROOT)} imports {sorted(reversed_)}"
 
 
-@pytest.mark.parametrize("package", sorted(OURS))
-def test_rooms_do_not_import_each_other_in_a_circle(package):
-    """A room is a folder or file directly in a package, with all that is below it.
-
-    What is imported for type checkers, or in functions, may look back.
-    """
-    rooms = {}
-    for path in files_of(package):
-        room = room_of(name_of(path), package)
-        for node in _statements(ast.parse(read(path)), at_load_only=True):
-            others = {room_of(name, package) for name in _names(node)}
-            rooms.setdefault(room, set()).update(others - {room, ""})
-    order = TopologicalSorter(rooms)
-    order.prepare()  # raises where there is a circle, and names it
+@cache
+def modules():
+    return {name_of(path): path for package in OURS for path in files_of(package)}
 
 
-def room_of(name, package):
-    """The room of a module; empty for the package itself and for other packages."""
-    first, _, rest = name.partition(".")
-    return rest.partition(".")[0] if first == package else ""
+def imported_modules(source):
+    """Our modules that a file names in imports that run, also inside functions."""
+    found = set()
+    for node in _statements(parse(source), at_load_only=False, typing=False):
+        names = _names(node)
+        if isinstance(node, ast.ImportFrom) and set(names[1:]) <= set(modules()):
+            names = names[1:]  # `from package import module`
+        found.update(name for name in names if name in modules())
+    return found
+
+
+@cache
+def import_graph():
+    return nx.DiGraph(
+        {name: imported_modules(read(path)) for name, path in modules().items()}
+    )
+
+
+def test_files_do_not_import_each_other_in_a_cycle():
+    """The exception: validating a plan loads the plans of its background jobs."""
+    graph = import_graph().copy()
+    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.plan")
+    graph.remove_edge(
+        "simulator.planning.rules.background", "simulator.planning.text.reading"
+    )
+    components = nx.strongly_connected_components(graph)
+    assert [sorted(files) for files in components if len(files) > 1] == []
+
+
+def layer_of(module):
+    return module.split(".")[1] if module.startswith("simulator.") else None
+
+
+def test_every_part_of_the_simulator_is_a_layer():
+    assert {layer_of(name) for name in modules()} == {*LAYERS, None}
+
+
+def test_a_layer_imports_only_the_layers_below_it():
+    upward = [
+        f"{module} imports {imported}"
+        for module, imported in import_graph().edges
+        if layer_of(module)
+        and layer_of(imported)
+        and LAYERS.index(layer_of(imported)) > LAYERS.index(layer_of(module))
+    ]
+    assert upward == []
+
+
+@pytest.mark.parametrize(
+    ("source", "found"),
+    [
+        ("import rehearsal.models.mlp", {"models.mlp"}),
+        ("from rehearsal.models import mlp", {"models.mlp"}),
+        ("from rehearsal.models.mlp import mlp", {"models.mlp"}),
+        ("def f():\n    from rehearsal.models.mlp import mlp", {"models.mlp"}),
+        ("if TYPE_CHECKING:\n    from rehearsal.models.mlp import mlp", set()),
+        ("import numpy", set()),
+    ],
+)
+def test_the_graph_has_the_imports_that_run(source, found):
+    assert imported_modules(source) == found
 
 
 @pytest.mark.parametrize("package", sorted(OURS))
 def test_no_relative_imports(package):
     for path in files_of(package):
-        for node in ast.walk(ast.parse(read(path))):
+        for node in _statements(parse(read(path)), at_load_only=False):
             level = getattr(node, "level", 0) if isinstance(node, ast.ImportFrom) else 0
             assert level == 0, f"{path.relative_to(ROOT)}:{node.lineno}"
 
@@ -150,10 +207,12 @@ def test_drawing_is_not_loaded_before_something_is_drawn():
 def test_calibration_is_loaded_by_name_when_it_is_asked_for():
     # `import_module("calibration...")` inside a function: a string, not an import.
     for path in files_of("simulator"):
-        tree = ast.parse(read(path))
+        statements = _statements(parse(read(path)), at_load_only=True)
         names = [
             node.args[0].value
-            for node in _statements(tree, at_load_only=True)
+            for statement in statements
+            if isinstance(statement, ast.Assign | ast.AnnAssign | ast.Expr)
+            for node in ast.walk(statement)
             if isinstance(node, ast.Call)
             and ast.unparse(node.func).endswith("import_module")
         ]

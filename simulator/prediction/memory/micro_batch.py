@@ -33,7 +33,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.devices import fullest_device
 from rehearsal.simulator.prediction.memory.fit import fit
 from rehearsal.simulator.prediction.memory.peak import step_peak
-from rehearsal.simulator.prediction.results.of_step import predict_step
+from rehearsal.simulator.prediction.results.timed_step import time_step
 from rehearsal.simulator.prediction.step.job import staged
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.units import Seconds, parse_quantity
@@ -127,7 +127,7 @@ def _step_time(plan: Plan) -> Seconds:
     cluster = plan.cluster.model_copy(update={"network": switch, "node": None, **even})
     simple = plan.model_copy(update={"cluster": cluster})
     try:
-        return predict_step(simple, engine="analytical", seed=0).step_time_s
+        return time_step(staged(simple)).step_time
     except RehearsalError:
         return inf
 

@@ -6,12 +6,12 @@ import sys
 from dataclasses import fields, replace
 from functools import cache
 
-from rehearsal.simulator.engines.graph import raise_deadlock
+from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.peak import peak, step_peak
-from rehearsal.simulator.prediction.results.long_step import Ran, Rounds, long_step
+from rehearsal.simulator.prediction.results.long_step import Rounds
 from rehearsal.simulator.prediction.results.metrics import (
     Breakdown,
     LedgerRow,
@@ -23,7 +23,13 @@ from rehearsal.simulator.prediction.results.prediction import (
     Engine,
     Prediction,
 )
-from rehearsal.simulator.prediction.results.reading import reading_wait, with_reading
+from rehearsal.simulator.prediction.results.reading import with_reading
+from rehearsal.simulator.prediction.results.timed_step import (
+    TimedStep,
+    run_ops,
+    time_step,
+    whole_step,
+)
 from rehearsal.simulator.prediction.results.timeline import Timeline, timeline
 from rehearsal.simulator.prediction.results.unread import Unread
 from rehearsal.simulator.prediction.results.utilization import (
@@ -32,13 +38,9 @@ from rehearsal.simulator.prediction.results.utilization import (
 )
 from rehearsal.simulator.prediction.step.job import (
     Job,
-    in_order,
-    job_graph,
-    priced,
     staged,
 )
-from rehearsal.simulator.prediction.step.nic_limit import nic_wait
-from rehearsal.simulator.prediction.step.steady import Run, few_rounds
+from rehearsal.simulator.prediction.step.steady import Run
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.version import VERSION
 from rehearsal.topologies.profile import Profile
@@ -55,38 +57,34 @@ def predict_step(  # noqa: PLR0913 - a plan and five options
     profile: Profile | None = None,
 ) -> Prediction:
     """Predict one step of a plan whose micro-batch size is set; see `simulate`."""
-    stages = staged(plan, profile)
-    steady = None
     # The longest path on a graph says which links are overbooked, and needs all spans.
     needs_all = plan.cluster.has_graph and (is_expanded or engine == "analytical")
-    if is_folded and not needs_all:
-        steady = few_rounds(stages, lambda job: _run(job, engine), seed=seed)
-    if steady is not None:
-        long, rounds = long_step(stages, steady, lambda job: run(job, engine), seed)
-        return _result(long, rounds, engine, seed)
-    job = priced(in_order(stages), is_folded=is_folded, seed=seed)
-    return simulate_job(job, engine, seed, is_expanded=is_expanded)
+    timed = time_step(
+        staged(plan, profile),
+        lambda job: _run(job, engine, is_expanded=is_expanded),
+        seed=seed,
+        is_folded=is_folded,
+        may_extrapolate=not needs_all,
+    )
+    return _result(timed, engine, seed)
 
 
 def simulate_job(
     job: Job, engine: Engine, seed: int, *, is_expanded: bool = False
 ) -> Prediction:
     """Prediction of one step of a job; for the other arguments see `simulate`."""
-    step = (job, run(job, engine, is_expanded=is_expanded))
-    return _result(step, Rounds(step, step, 0), engine, seed)
+    spans = run(job, engine, is_expanded=is_expanded)
+    return _result(whole_step(job, spans), engine, seed)
 
 
-def _result(step: Ran, rounds: Rounds, engine: Engine, seed: int) -> Prediction:
+def _result(timed: TimedStep, engine: Engine, seed: int) -> Prediction:
     """Prediction of a step, which is looked at no closer than its rounds.
 
     Its time is known; the rest is worked out when somebody reads it.
     """
-    job, spans = step
+    (job, spans), rounds, queued, wait = timed
     plan = job.plan
-    short, less = rounds.one_more[0], rounds.few[0]
-    queued = nic_wait(short, spans.step_time, less, max(rounds.rest - 1, 0))
-    wait = reading_wait(plan, spans.step_time + queued)
-    step_time = spans.step_time + queued + wait
+    step_time = timed.step_time
     samples = plan.batch.global_
     fullest = cache(lambda: step_peak(job) if rounds.rest else peak(job))
     parts = cache(lambda: with_reading(_with_queue(_breakdown(rounds), queued), wait))
@@ -163,22 +161,15 @@ def run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Timeline:
 
 
 def _run(job: Job, engine: Engine, *, is_expanded: bool = False) -> Run:
-    graph = job_graph(job)
     if engine == "analytical":
-        times = longest_path(graph)
-    elif job.routed:
-        # Before messages share a network, it is sure that the step can end.
-        times = longest_path(replace(graph, pace=None))
-    else:
-        from rehearsal.simulator.engines.event import simulate_events  # noqa: PLC0415 - one of two
+        return run_ops(job)
+    if not job.routed:
+        return run_ops(job, simulate_events)
+    from rehearsal.simulator.prediction.contention import simulate_contended  # noqa: PLC0415 - NumPy
 
-        times = simulate_events(graph)
-    if min(times.end) < 0:
-        raise_deadlock(job.workload, times.end)
-    if engine == "event" and job.routed:
-        from rehearsal.simulator.prediction.contention import simulate_contended  # noqa: PLC0415 - NumPy
-
-        times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
+    # Rule out a deadlock before messages share the network.
+    graph = run_ops(job, lambda graph: longest_path(replace(graph, pace=None))).graph
+    times = simulate_contended(job, job.routed, graph, is_expanded=is_expanded)
     return Run(job, graph, times)
 
 

@@ -26,10 +26,15 @@ import simpy
 from typing_extensions import override
 
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
+from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.neighbors import (
     Graph,
     gossip_rounds,
     neighbors_of,
+)
+from rehearsal.simulator.prediction.runs.node_messages import (
+    neighbor_messages,
+    pair_messages,
 )
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
@@ -146,9 +151,6 @@ class Exchanges:
         if setting.links is None:
             self._times = [_exchange_times(setting, each) for each in rounds]
             return
-        from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks  # noqa: PLC0415 - NumPy
-        from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages  # noqa: PLC0415 - same
-
         senders = [others for each in rounds for others in each]
         messages = neighbor_messages(setting, senders)
         self._links = NeighborLinks(clock, setting.links, messages, len(senders))
@@ -300,9 +302,6 @@ class Beside:
         self._groups = {pair: group for group, pair in enumerate(pairs)}
         self._links: NeighborLinks | None = None
         if setting.links is not None and pairs:
-            from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks  # noqa: PLC0415 - NumPy
-            from rehearsal.simulator.prediction.runs.node_messages import pair_messages  # noqa: PLC0415 - same
-
             messages = pair_messages(setting, pairs)
             self._links = NeighborLinks(clock, setting.links, messages, len(pairs))
         for number, others in asked.items():
