@@ -81,7 +81,9 @@ class Progress:
         if done > known:
             rate = (done - known) / (now - self._began)
             left = (self._total - done) / rate
-            line += f", {rate:.2g} a second, about {format_quantity(left, 's', 2)} left"
+            line += (
+                f", {rate:.2g} per second, about {format_quantity(left, 's', 2)} left"
+            )
         self._write(f"{line}: {detail}" if detail else line)
         self._shown_at = now
 

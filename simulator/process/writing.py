@@ -71,7 +71,7 @@ def back_up(path: Path, say: Callable[[str], None]) -> None:
     backup = next(name for name in names if not name.exists())
     with whole_file(backup) as file:
         shutil.copyfile(path, file)
-    say(f"kept the previous {path} as {backup}")
+    say(f"backed up the previous {path} as {backup}")
 
 
 def _is_written_directly(path: Path, target: Path) -> bool:
@@ -129,7 +129,9 @@ class Draft:
 
     def place(self, *, is_whole: bool) -> Path:
         """Where content belongs: beside an older file if it is a part, else there."""
-        assert self._whole is not None, "only content of a file has a place"
+        assert self._whole is not None, (
+            "only text that is written to a file has a destination path"
+        )
         is_beside = not is_whole and self._whole.exists()
         return self._path if is_beside and self._path else self._whole
 

@@ -132,7 +132,7 @@ def test_a_script_of_arrays(tmp_path):
         *("--untie-embeddings-and-output-weights", "--position-embedding-type"),
         *("--lr", "--colour-of-the-logs", "--data-path"),
     }
-    assert re.search(r"# Not known here, and not priced:\n#   --colour", text)
+    assert re.search(r"# Unrecognized option, ignored:\n#   --colour", text)
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_a_script_of_texts_that_slurm_starts(tmp_path):
     assert plan["cluster"]["device"] == "a100-sxm4-80gb"
     assert plan["cluster"]["nodes"] == 6
     assert plan["run"] == {"samples": 220_000_000}
-    assert "stage 0 too" in text
+    assert "even at ZeRO stage 0" in text
 
 
 def test_values_that_only_a_run_could_tell_are_named(tmp_path):
@@ -171,7 +171,9 @@ def test_values_that_only_a_run_could_tell_are_named(tmp_path):
     )
     plan, text = tables(tmp_path, "run.sh", text)
     assert "tensor" not in plan["parallelism"]
-    assert re.search(r"# Only a run .*:\n#   --tensor-model-parallel-size \$T\n", text)
+    assert re.search(
+        r"# The value is only known .*:\n#   --tensor-model-parallel-size \$T\n", text
+    )
 
 
 def test_a_script_may_read_another_beside_it(tmp_path):
@@ -231,7 +233,7 @@ def test_a_mixture_of_experts(tmp_path):
     plan, text = tables(tmp_path, "run.sh", text)
     assert (plan["model"]["experts"], plan["model"]["top_k"]) == (8, 2)
     assert plan["parallelism"]["expert"] == 4
-    assert re.search(r"# Every block has experts:\n#   --moe-layer-freq 2\n", text)
+    assert re.search(r"# Every layer is .* MoE layer:\n#   --moe-layer-freq 2\n", text)
 
 
 @pytest.mark.parametrize("stage", [0, 1, 2, 3])
@@ -290,18 +292,18 @@ def test_nodes_that_nobody_said_are_enough(tmp_path):
     plan, text = tables(tmp_path, "llama3_70b.toml", text)
     assert plan["cluster"]["nodes"] > 1
     assert plan["batch"]["global"] == 8 * plan["cluster"]["nodes"]
-    assert "so many that it fits" in text
+    assert "doubled until the job fits" in text
 
 
 @pytest.mark.parametrize(
     ("name", "text", "problem"),
     [
-        ("config.py", "from torchtitan import x\n", "never executed"),
-        ("config.json", '{"model_type": "llama"}', "goes into [model]"),
-        ("other.json", '{"a": 1}', "no key of DeepSpeed"),
-        ("broken.json", '{"a": ', "is no JSON"),
-        ("plan.toml", "[model]\n[batch]\n[cluster]\n", "is a plan already"),
-        ("other.toml", "[tool]\na = 1\n", "not torchtitan's"),
+        ("config.py", "from torchtitan import x\n", "never executes"),
+        ("config.json", '{"model_type": "llama"}', "plan's [model] table"),
+        ("other.json", '{"a": 1}', "no DeepSpeed key"),
+        ("broken.json", '{"a": ', "is not valid JSON"),
+        ("plan.toml", "[model]\n[batch]\n[cluster]\n", "is already a Rehearsal plan"),
+        ("other.toml", "[tool]\na = 1\n", "not a torchtitan config"),
         ("run.sh", "python train.py --epochs 3\n", "such as --num-layers"),
         ("run.sh", "A=x\n" + "A=$A$A\n" * 40, "characters"),
     ],

@@ -61,7 +61,7 @@ def test_the_line_says_what_is_done_and_how_long_the_rest_takes(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0  # 4 s for 2 of 10: the other 8 take 16 s
         progress.show(2, "nodes = 8")
-        said = "0.5 a second, about 16 s left: nodes = 8"
+        said = "0.5 per second, about 16 s left: nodes = 8"
         assert screen.line == f"scaling: 2 of 10, {said}"
 
 
@@ -69,7 +69,7 @@ def test_what_was_known_before_is_no_part_of_the_rate(clock, screen):
     with Progress("scaling", 10, stream=screen, clock=clock) as progress:
         clock.now += 4.0  # 4 s for 2 of the 6 that were left
         progress.show(6, known=4)
-        assert screen.line == "scaling: 6 of 10, 0.5 a second, about 8.0 s left"
+        assert screen.line == "scaling: 6 of 10, 0.5 per second, about 8.0 s left"
 
 
 def test_a_shorter_line_leaves_nothing_of_the_longer_one(clock, screen):

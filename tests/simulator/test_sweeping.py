@@ -187,7 +187,7 @@ def test_nobody_at_an_address_is_said(dask, simulate):
         address = f"dask://127.0.0.1:{silent.getsockname()[1]}"
         with (
             dask.config.set({"distributed.comm.timeouts.connect": "200ms"}),
-            pytest.raises(NoCluster, match="no Dask scheduler answers"),
+            pytest.raises(NoCluster, match="cannot connect to a Dask scheduler"),
         ):
             scale(small(), OVER, on=address, fresh=True)
 
@@ -259,7 +259,7 @@ def test_without_ray_the_client_extra_is_advised(monkeypatch):
 
 def test_addresses_are_checked_before_anyone_is_asked(simulate):
     for address in ("dask:8786", "ftp://there:1", "dask://there"):
-        with pytest.raises(PlanError, match="write dask://host:port"):
+        with pytest.raises(PlanError, match="use dask://host:port"):
             scale(small(), OVER, on=address)
 
 

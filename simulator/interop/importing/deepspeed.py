@@ -36,9 +36,9 @@ _USUAL = {
     "gpt2-xl": "gpt2-xl",
 }
 """Networks by a word in the file's name."""
-_LEARNING = "changes what is learned, not what a step costs"
-_APART = "no part of a step: logs, checkpoints and measurements"
-_DETAIL = "a detail of DeepSpeed that is not imitated"
+_LEARNING = "affects convergence, not step time"
+_APART = "outside the training step (logging, checkpoints, profiling)"
+_DETAIL = "this ZeRO option is not modelled"
 _REASONS: Mapping[str, str] = {
     **dict.fromkeys(
         ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16"), _LEARNING
@@ -51,20 +51,24 @@ _REASONS: Mapping[str, str] = {
         ),
         _APART,
     ),
-    "compression_training": "weights are as wide as the plan's precision says",
-    "curriculum_learning": "whole samples from the first step on",
-    "data_efficiency": "whole samples from the first step on",
-    "progressive_layer_drop": "no layer is dropped",
-    "sparse_attention": "attention is priced whole",
+    "compression_training": (
+        "weight compression is not modelled; weights use training.precision"
+    ),
+    "curriculum_learning": "the full sequence length is assumed from the first step",
+    "data_efficiency": "the full sequence length is assumed from the first step",
+    "progressive_layer_drop": "layer dropping is not modelled",
+    "sparse_attention": "sparse attention is modelled as dense attention",
     "zero_optimization": _DETAIL,
-    "activation_checkpointing": "the network's own code says what is recomputed:"
-    ' --set parallelism.recompute="full" prices whole blocks',
+    "activation_checkpointing": (
+        "activation checkpointing is enabled in the model's code, not in this file;"
+        ' for full recomputation use --set parallelism.recompute="full"'
+    ),
     **dict.fromkeys(
         (*_BATCH, "gradient_accumulation_steps"),
-        "left open, and said in the table `batch` here",
+        "no fixed value in the file; see [batch] above for the value assumed",
     ),
-    "prescale_gradients": "of no account in a step's time",
-    "communication_data_type": "gradients are sent as they are computed",
+    "prescale_gradients": "negligible effect on step time",
+    "communication_data_type": "gradients are assumed to be reduced in their own dtype",
 }
 
 
@@ -75,7 +79,7 @@ def read_deepspeed(content: Mapping[str, Any], draft: Draft, path: Path) -> None
         PlanError: it has no key of DeepSpeed.
     """
     if not _SPEAKING & content.keys():
-        problem = "is JSON, but has no key of DeepSpeed, such as train_batch_size"
+        problem = "is JSON, but has no DeepSpeed key such as train_batch_size"
         raise PlanError([Fault("file", problem, "", 1, 1)], str(path))
     used = set()
     draft.set("training.library", "deepspeed")
@@ -86,9 +90,7 @@ def read_deepspeed(content: Mapping[str, Any], draft: Draft, path: Path) -> None
     used |= _read_batch(content, draft)
     for key, value in _leaves(content):
         if key not in used:
-            reason = _REASONS.get(
-                key.partition(".")[0], "not known here, and not priced"
-            )
+            reason = _REASONS.get(key.partition(".")[0], "unrecognized option, ignored")
             draft.leave(f"{key} = {value}", reason)
 
 
@@ -114,7 +116,7 @@ def _read_network(draft: Draft, name: str) -> None:
         return
     named = re.search("|".join(_USUAL), name.lower())
     model = _USUAL[named[0]] if named else "gpt2-medium"
-    note = "not said: --set model.name=… changes it (`simulate list models`)"
+    note = "assumed: change with --set model.name=… (see `simulate list models`)"
     draft.set("model.name", model, note)
 
 
@@ -126,7 +128,10 @@ def _read_states(zero: Mapping[str, Any], draft: Draft) -> set[str]:
     if stage not in range(4):
         stage = 0
         if given != "auto":
-            draft.leave(f"zero_optimization.stage = {given}", "no stage from 0 to 3: 0")
+            draft.leave(
+                f"zero_optimization.stage = {given}",
+                "invalid ZeRO stage (allowed: 0 to 3); stage 0 is assumed",
+            )
     draft.set("parallelism.zero", stage)
     host = zero.get("offload_optimizer")
     is_on_host = isinstance(host, Mapping) and host.get("device") in {"cpu", "nvme"}
@@ -170,11 +175,15 @@ def _read_optimizer(content: Mapping[str, Any], draft: Draft) -> set[str]:
         return set()
     folded = name.lower().replace("_", "")
     if folded not in _OPTIMIZERS:
-        draft.leave(f"optimizer.type = {name}", "priced as Adam")
+        draft.leave(
+            f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam"
+        )
     draft.set("training.optimizer", _OPTIMIZERS.get(folded, "adam"))
     if folded in _ONE_BIT:
         draft.set(
-            "synchronization.compression", "one-bit", "after its warm-up, as it ends up"
+            "synchronization.compression",
+            "one-bit",
+            "1-bit optimizer, modelled after its warm-up phase",
         )
     return {"optimizer.type"}
 
@@ -191,7 +200,7 @@ def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
     elif whole and not micro:
         devices = gcd(whole, _PER_NODE)
         micro = whole // (devices * (rounds or 1)) or 1
-    draft.assume("batch.micro", micro or 1, "" if micro else "not said")
+    draft.assume("batch.micro", micro or 1, "" if micro else "assumed")
     if whole and whole % draft.number("batch.micro") == 0:
         draft.assume("batch.global", whole, "")
     draft.is_batch_local = not whole
@@ -200,7 +209,9 @@ def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
     per_node = draft.number("cluster.devices_per_node", per_node)
     if "batch.global" not in draft.values:
         portion = draft.number("batch.micro") * (rounds or 1) * nodes * per_node
-        draft.set("batch.global", portion, "from the micro-batch and the devices")
+        draft.set(
+            "batch.global", portion, "micro-batch size x accumulation steps x GPUs"
+        )
     place(draft, Place(0, 0, draft.source), sizes=[(nodes, per_node)])
     return {
         name

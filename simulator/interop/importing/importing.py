@@ -94,7 +94,9 @@ def _settled(draft: Draft) -> tuple[Fault, ...]:
         if not refused:
             return faults
         fault = next(f for f in faults if refused[0] in {f.key, *f.involves})
-        draft.drop(refused[0], f"left out of the plan, as {fault.problem}")
+        draft.drop(
+            refused[0], f"removed because the plan would be invalid ({fault.problem})"
+        )
     return _faults(draft.mapping())
 
 

@@ -19,8 +19,8 @@ from rehearsal.simulator.planning.text.files import read_text
 
 _Reader = Callable[[str, Draft], None]
 _KNOWN = (
-    "`simulate import` reads shell scripts of Megatron-LM, JSON of DeepSpeed and TOML"
-    " of torchtitan"
+    "`simulate import` reads Megatron-LM launch scripts, DeepSpeed JSON configs and"
+    " torchtitan TOML configs"
 )
 _PYTHON = re.compile(
     r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE
@@ -47,9 +47,9 @@ def reader_of(text: str, path: Path, words: Sequence[str] = ()) -> _Reader:
     if path.suffix == ".py" or (_PYTHON.search(text) and "--" not in text):
         raise _refused(
             path,
-            "is Python, which is never executed here",
-            "torchtitan's configurations are Python since 2026: write what"
-            " they set as a plan (`simulate init` has examples)",
+            "is a Python file, and the importer never executes code",
+            "torchtitan configs are Python since 2026 and cannot be imported; copy"
+            " their settings into a plan (`simulate init` writes an example)",
         )
     tables = _tables(text)
     if tables is None:
@@ -57,9 +57,11 @@ def reader_of(text: str, path: Path, words: Sequence[str] = ()) -> _Reader:
             read_megatron, sourced=partial(_beside, path.parent), words=words
         )
     if {"model", "batch", "cluster"} <= tables.keys():
-        raise _refused(path, "is a plan already", f"`simulate {path}` predicts it")
+        raise _refused(
+            path, "is already a Rehearsal plan", f"run `simulate {path}` to predict it"
+        )
     if not {"training", "job", "parallelism"} & tables.keys():
-        raise _refused(path, "is TOML, but not torchtitan's", _KNOWN)
+        raise _refused(path, "is TOML, but not a torchtitan config", _KNOWN)
     return partial(read_torchtitan, tables)
 
 
@@ -86,12 +88,14 @@ def _of_json(path: Path, text: str, draft: Draft) -> None:
         except RecursionError:
             raise _refused(path, "is nested too deeply", "") from None
         except ValueError as error:
-            raise _refused(path, f"is no JSON: {error}", "") from None
+            raise _refused(path, f"is not valid JSON: {error}", "") from None
     if not isinstance(content, dict):
-        raise _refused(path, "is JSON, but not DeepSpeed's", _KNOWN)
+        raise _refused(path, "is JSON, but not a DeepSpeed config", _KNOWN)
     if {"model_type", "architectures"} & content.keys():
-        remedy = f'it goes into [model] of a plan as file = "{path.name}"'
-        raise _refused(path, "is a network of Hugging Face, not a training", remedy)
+        remedy = f'use it in a plan\'s [model] table as file = "{path.name}"'
+        raise _refused(
+            path, "is a Hugging Face model config, not a training config", remedy
+        )
     read_deepspeed(content, draft, path)
 
 

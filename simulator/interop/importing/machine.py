@@ -11,7 +11,7 @@ from rehearsal.simulator.interop.importing.draft import Draft
 
 _PER_NODE = 8
 _MOST_NODES = 4096
-_SET = "--set cluster.{0}=… changes it"
+_SET = "change with --set cluster.{0}=…"
 
 
 class Usual(NamedTuple):
@@ -66,8 +66,8 @@ def place(draft: Draft, said: Place, sizes: Sequence[tuple[int, int]] = ()) -> N
     usual, note = _device(said.text)
     draft.assume("cluster.device", usual.device, note)
     nodes, per_node = _size(draft, said, sizes)
-    lacks = "not said: " + _SET
-    changed = f"{{}} in {draft.source}, where its split or batch does not go up"
+    lacks = "assumed: " + _SET
+    changed = "the file says {}, which does not fit its parallel layout or batch size"
     if not said.nodes:
         note = lacks.format("nodes")
     else:
@@ -85,7 +85,7 @@ def place(draft: Draft, said: Place, sizes: Sequence[tuple[int, int]] = ()) -> N
     )
     if "batch.global" not in draft.values:
         portion = max(1, replicas) * draft.number("batch.micro")
-        note = "not said: a micro-batch for each replica"
+        note = "assumed: one micro-batch per data-parallel rank"
         draft.set("batch.global", portion, note)
     connect(draft)
 
@@ -110,9 +110,13 @@ def connect(draft: Draft) -> None:
         return
     device = str(draft.values["cluster.device"])
     usual = next((u for u in _DEVICES.values() if u.device == device), _DEVICES["h100"])
-    network = "as such nodes usually have: --set cluster.network.link=… changes it"
+    network = "typical for this GPU: change with --set cluster.network.link=…"
     draft.assume("cluster.network.link", usual.link, network)
-    draft.assume("cluster.network.adapters_per_node", usual.adapters, "likewise")
+    draft.assume(
+        "cluster.network.adapters_per_node",
+        usual.adapters,
+        "NICs per node, typical for this GPU",
+    )
 
 
 def _device(text: str) -> tuple[Usual, str]:
@@ -121,8 +125,8 @@ def _device(text: str) -> tuple[Usual, str]:
     change = _SET.format("device")
     if len(names) == 1:
         (name,) = names
-        return _DEVICES[name], f"the file speaks of {name.upper()}: {change}"
-    return _DEVICES["h100"], f"not said: {change}"
+        return _DEVICES[name], f"the file mentions {name.upper()}: {change}"
+    return _DEVICES["h100"], f"assumed: {change}"
 
 
 def _is_named(name: str, text: str) -> bool:

@@ -33,22 +33,25 @@ def _fits(draft: Draft) -> bool:
 def _others(draft: Draft) -> Iterator[Draft]:
     is_open = draft.values.get("training.library") == "deepspeed"
     if is_open and "parallelism.recompute" not in draft.values:
-        note = "not said, but without it the plan does not fit"
+        note = "assumed: the job runs out of memory without activation checkpointing"
         draft = replace(draft, values=dict(draft.values), notes=dict(draft.notes))
         draft.set("parallelism.recompute", "full", note)
         yield draft
-    if "not said" in draft.notes.get("cluster.nodes", ""):
+    if draft.notes.get("cluster.nodes", "").startswith("assumed"):
         nodes, samples = draft.number("cluster.nodes"), draft.number("batch.global")
         for power in range(1, _MOST_DOUBLINGS + 1):
             larger = replace(draft, values=dict(draft.values), notes=dict(draft.notes))
-            note = "not said: so many that it fits; --set cluster.nodes=… changes it"
+            note = (
+                "assumed: doubled until the job fits in memory; change with --set"
+                " cluster.nodes=…"
+            )
             larger.set("cluster.nodes", nodes * 2**power, note)
             if draft.is_batch_local:
                 note = draft.notes.get("batch.global", "")
                 larger.set("batch.global", samples * 2**power, note)
             connect(larger)
             yield larger
-    if "not said" in draft.notes.get("model.name", ""):
+    if draft.notes.get("model.name", "").startswith("assumed"):
         for name in _SMALLER:
             smaller = replace(draft, values=dict(draft.values))
             smaller.values["model.name"] = name

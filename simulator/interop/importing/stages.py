@@ -25,5 +25,16 @@ def divide_blocks(draft: Draft, layers: int, *, counts_ends: bool) -> None:
     blocks[0] -= counts_ends
     blocks[-1] -= counts_ends
     if len(set(blocks)) > 1:
-        note = "embedding and head count as a block each" if counts_ends else ""
-        draft.set("parallelism.stages", blocks, note or "as even as it gets")
+        note = (
+            (
+                "layers per stage; the embedding and the output head count as one layer"
+                " each"
+            )
+            if counts_ends
+            else ""
+        )
+        draft.set(
+            "parallelism.stages",
+            blocks,
+            note or "layers per stage, as even as possible",
+        )

@@ -24,9 +24,11 @@ _SCHEDULES = {
     "dualpipev": "dualpipe",
 }
 _CHUNKS = {"interleaved": 2, "zb-v": 2}
-_LEARNING = "changes what is learned, not what a step costs"
-_APART = "no part of a step: logs, checkpoints, evaluation and profiles"
-_DATA = "data are there in time (`cluster.read_rate` bounds them)"
+_LEARNING = "affects convergence, not step time"
+_APART = "outside the training step (logging, checkpoints, evaluation, profiling)"
+_DATA = (
+    "data loading is assumed not to stall training (to limit it, set cluster.read_rate)"
+)
 _REASONS: Mapping[str, str] = {
     **dict.fromkeys(("optimizer", "lr_scheduler", "training.max_norm"), _LEARNING),
     **dict.fromkeys(
@@ -50,14 +52,20 @@ _REASONS: Mapping[str, str] = {
         ),
         _DATA,
     ),
-    "float8": "of no account beside the products in fp8",
-    "quantize": "of no account beside the products in fp8",
-    "mx": "of no account beside the products in fp8",
-    "model.norm_type": "the norm of the library",
-    "compile": "as torch.compile has it by default",
-    "activation_checkpoint": "as `selective` has it by default",
-    "parallelism.pipeline_parallel_split_points": "blocks are divided evenly",
-    "experimental.pipeline_parallel_split_points": "blocks are divided evenly",
+    "float8": "details of the FP8 recipe are not modelled",
+    "quantize": "details of the FP8 recipe are not modelled",
+    "mx": "details of the FP8 recipe are not modelled",
+    "model.norm_type": "the library's default normalization kernel is assumed",
+    "compile": "the default torch.compile settings are assumed",
+    "activation_checkpoint": (
+        "the default options of selective activation checkpointing are assumed"
+    ),
+    "parallelism.pipeline_parallel_split_points": (
+        "layers are split evenly across pipeline stages"
+    ),
+    "experimental.pipeline_parallel_split_points": (
+        "layers are split evenly across pipeline stages"
+    ),
 }
 
 
@@ -114,7 +122,9 @@ def read_torchtitan(tables: Mapping[str, Any], text: str, draft: Draft) -> None:
     for key, value in settings.values.items():
         if key in settings.unreadable:
             default = toml_value(settings.unreadable[key])
-            draft.leave(f"{key} = {_short(value)}", f"wrong type, taken as {default}")
+            draft.leave(
+                f"{key} = {_short(value)}", f"wrong type; the default {default} is used"
+            )
         elif key not in settings.used:
             draft.leave(f"{key} = {_short(value)}", _reason(key))
 
@@ -134,7 +144,10 @@ def _read_library(settings: _Settings, draft: Draft) -> None:
         draft.set("training.precision", "fp32")
     optimizer = settings.at("optimizer.name", "AdamW")
     if optimizer.lower() not in {"adam", "adamw"}:
-        draft.leave(f"optimizer.name = {_short(optimizer)}", "priced as Adam")
+        draft.leave(
+            f"optimizer.name = {_short(optimizer)}",
+            "unsupported optimizer, modelled as Adam",
+        )
     if settings.get("enable_cpu_offload", default=False):
         draft.set("training.offload", True)
 
@@ -166,7 +179,10 @@ def _read_schedule(settings: _Settings, draft: Draft, layers: int) -> None:
         return
     schedule = _SCHEDULES.get(name.lower())
     if schedule is None:
-        draft.leave(f"pipeline_parallel_schedule = {_short(name)}", "priced as 1f1b")
+        draft.leave(
+            f"pipeline_parallel_schedule = {_short(name)}",
+            "unsupported pipeline schedule, modelled as 1F1B",
+        )
     draft.set("parallelism.schedule", schedule or "1f1b")
     if schedule == "interleaved":
         draft.set("parallelism.virtual_stages", _CHUNKS[schedule])
@@ -185,7 +201,10 @@ def _read_recomputation(settings: _Settings, draft: Draft) -> None:
         chosen = {"match": "block", "blocks": f"::{every}", "recompute": "full"}
         draft.set("parallelism.layers", [chosen])
     elif mode != "selective":
-        draft.leave(f"activation_checkpoint.mode = {_short(mode)}", "as `selective`")
+        draft.leave(
+            f"activation_checkpoint.mode = {_short(mode)}",
+            "unknown mode, modelled as selective activation checkpointing",
+        )
 
 
 def _read_batch(settings: _Settings, draft: Draft, text: str) -> None:
@@ -218,7 +237,11 @@ def _read_batch(settings: _Settings, draft: Draft, text: str) -> None:
     draft.set("batch.micro", micro)
     whole = settings.get("global_batch_size", -1)
     plan = whole if whole > 0 else local * replicas
-    draft.set("batch.global", plan, "" if whole > 0 else f"{local} a replica")
+    draft.set(
+        "batch.global",
+        plan,
+        "" if whole > 0 else f"local batch size {local} x data-parallel size",
+    )
     draft.is_batch_local = whole <= 0
     per_node = min(devices, _PER_NODE)
     sizes = [(devices // per_node, per_node)] if devices % per_node == 0 else []
@@ -229,7 +252,7 @@ def _reason(key: str) -> str:
     parts = key.split(".")
     prefixes = (".".join(parts[:count]) for count in range(len(parts), 0, -1))
     found = (_REASONS[prefix] for prefix in prefixes if prefix in _REASONS)
-    return next(found, "not known here, and not priced")
+    return next(found, "unrecognized option, ignored")
 
 
 def _short(value: object) -> str:

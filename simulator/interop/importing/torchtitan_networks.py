@@ -70,7 +70,10 @@ _SHAPES: Mapping[str, _Shape] = {
     "gpt_oss 20b": _mixture(_GPT_OSS, 32, 4, 2880, 0),
     "gpt_oss 120b": _mixture({**_GPT_OSS, "layers": 36}, 128, 4, 2880, 0),
 }
-_BY_HALVES = "every block has experts, and not every second one"
+_BY_HALVES = (
+    "every layer is modelled as an MoE layer, although this model has experts only in"
+    " every second one"
+)
 
 
 def network_of(name: str, flavor: str, draft: Draft) -> int:
@@ -90,8 +93,11 @@ def network_of(name: str, flavor: str, draft: Draft) -> int:
             shape = _mixture(_DEBUG, 8, 2, 256, 1)
         if not flavor.startswith("debugmodel"):
             line = f'model.name = "{name}", flavor = "{flavor}"'
-            draft.leave(line, "not known here; a small Llama stands in its place")
-            note = f"{name} {flavor} is not known here: --set model.…  changes it"
+            draft.leave(line, "unknown model; a small Llama is used as a placeholder")
+            note = (
+                f"placeholder for the unknown model {name} {flavor}: change with"
+                " --set model.KEY=VALUE"
+            )
     for dimension, value in shape.items():
         draft.set(f"model.{dimension}", value)
     if note:

@@ -49,8 +49,8 @@ def backend_of(address: str) -> Callable[[], AbstractContextManager[Backend]]:
     kinds = {"dask": _dask, "ray": _ray}
     found = fullmatch(r"(\w+)://([^/\s]+:\d+)/?", address)
     if not found or found[1] not in kinds:
-        problem = f"'{address}' is no cluster"
-        remedy = "write dask://host:port or ray://host:port"
+        problem = f"'{address}' is not a cluster address"
+        remedy = "use dask://host:port or ray://host:port"
         raise PlanError([Fault("on", problem, remedy)], "the request")
     return partial(kinds[found[1]], found[2])
 
@@ -99,7 +99,7 @@ def _dask(address: str) -> Iterator[Backend]:
     try:
         client = distributed.Client(f"tcp://{address}", set_as_default=False)
     except OSError:  # a timeout is one as well
-        raise NoCluster(f"no Dask scheduler answers at {address}") from None
+        raise NoCluster(f"cannot connect to a Dask scheduler at {address}") from None
     with client:
         cores = sum(client.ncores().values())
         if not cores:
@@ -130,8 +130,10 @@ def _ray_version(ray: Any, address: str) -> str:
     try:
         version: str = ray.get(version_task(ray).remote())
     except ray.exceptions.RayError as error:
-        problem = f"workers of {address} cannot run rehearsal; is it installed there?"
-        raise NoCluster(f"{problem} Ray says: {error}") from None
+        problem = (
+            f"the workers at {address} cannot run rehearsal; is it installed there?"
+        )
+        raise NoCluster(f"{problem} Ray reported: {error}") from None
     return version
 
 
@@ -152,8 +154,11 @@ def _check(address: str, versions: Callable[[], Iterable[str]]) -> None:
     except (ImportError, AttributeError):
         is_same = False
     if not is_same:
-        problem = f"workers of {address} have another rehearsal, or none"
-        raise NoCluster(f"{problem}; install the same one there")
+        problem = (
+            "rehearsal is missing or has a different version on the workers at "
+            f"{address}"
+        )
+        raise NoCluster(f"{problem}; install the same version there")
 
 
 def _loaded(name: str, package: str) -> Any:

@@ -51,13 +51,13 @@ def read_network(options: Options, draft: Draft) -> None:
     if "t5" in program or options.has("decoder-num-layers"):
         draft.leave(
             program or "--decoder-num-layers",
-            "an encoder and a decoder are priced as one stack without cross-attention",
+            "the encoder and decoder are modelled as one stack without cross-attention",
         )
     _read_blocks(options, draft)
     _read_dimensions(options, draft, family, is_gated=is_gated)
     _read_heads(options, draft)
     for name, usual in _USUAL.items():
-        lacks = f"the script does not say: --set model.{name}=… changes it"
+        lacks = f"assumed: change with --set model.{name}=…"
         draft.assume(f"model.{name}", usual, lacks)
     if (experts or 1) > 1:
         _read_experts(options, draft, experts or 1, is_gated=is_gated)
@@ -77,7 +77,7 @@ def _read_blocks(options: Options, draft: Draft) -> None:
         layers += decoder
     pattern = options.text("hybrid-override-pattern", "hybrid-layer-pattern")
     if not layers and pattern:
-        note = "a mixer and a feed-forward part of the pattern count as one block"
+        note = "each mixer and MLP pair of the hybrid pattern counts as one layer"
         draft.set("model.layers", max(1, len(pattern) // 2), note)
     elif layers:
         draft.set("model.layers", layers)
@@ -93,9 +93,14 @@ def _read_dimensions(
     if inner is None and family == "llama":
         # Megatron-LM's own default: as many weights as 4h without a gate.
         inner = int(4 * hidden * 2 / 3) // 64 * 64
-        draft.set("model.feed_forward", inner, "Megatron-LM's for this hidden size")
+        draft.set(
+            "model.feed_forward", inner, "Megatron-LM's default for this hidden size"
+        )
     elif inner and family == "llama" and not is_gated:
-        note = f"two thirds of {inner}: here the inner part has a gate as well"
+        note = (
+            f"two thirds of {inner}, which keeps the parameter count: this model"
+            " family has a gated MLP"
+        )
         draft.set("model.feed_forward", _gated(inner), note)
     elif inner:
         draft.set("model.feed_forward", inner)
@@ -103,11 +108,14 @@ def _read_dimensions(
     second = options.number("decoder-seq-length")
     if second and tokens and second != tokens:
         draft.leave(
-            options.shown("decoder-seq-length"), "all blocks read the encoder's tokens"
+            options.shown("decoder-seq-length"),
+            "all layers use the encoder's sequence length",
         )
     if tokens is None:
         tokens = options.number("max-position-embeddings") or _POSITIONS
-        draft.set("model.sequence_length", tokens, "no --seq-length")
+        draft.set(
+            "model.sequence_length", tokens, "assumed: the script has no --seq-length"
+        )
     else:
         draft.set("model.sequence_length", tokens)
 
@@ -150,7 +158,7 @@ def _read_experts(
     inner = width or draft.number("model.feed_forward", 1)
     shared = options.number("moe-shared-expert-intermediate-size")
     if shared:
-        note = "" if shared % inner == 0 else f"of {shared} features together"
+        note = "" if shared % inner == 0 else f"total shared-expert FFN size {shared}"
         draft.set("model.shared_experts", max(1, round(shared / inner)), note)
     factor = options.fraction("moe-expert-capacity-factor")
     if factor and factor > 0:
@@ -161,7 +169,7 @@ def _read_experts(
     dense = _dense_layers(pattern)
     if dense is None:
         name = "expert-interval" if options.has("expert-interval") else "moe-layer-freq"
-        draft.leave(options.shown(name), "every block has experts")
+        draft.leave(options.shown(name), "every layer is modelled as an MoE layer")
     elif dense:
         draft.set("model.dense_layers", dense)
 
@@ -197,10 +205,13 @@ def _read_vocabulary(options: Options, draft: Draft, program: str) -> None:
         tokens = _TOKENIZERS.get(kind) or next(
             (count for name, count in _MODELS.items() if re.search(name, files)), None
         )
-        note = "rows for this tokenizer"
+        note = "vocabulary size of this tokenizer"
     if tokens is None:
         tokens = _TOKENIZERS["bertwordpiecelowercase"] if "bert" in program else 50257
-        note = "not known of this tokenizer: --set model.vocabulary=… changes it"
+        note = (
+            "the tokenizer's vocabulary size is unknown: change with --set"
+            " model.vocabulary=…"
+        )
     divisor = (options.number("make-vocab-size-divisible-by") or _DIVISOR) * (
         draft.number("parallelism.tensor")
     )

@@ -65,8 +65,8 @@ def read_megatron(
         raise PlanError([Fault("file", str(error), "", 1, 1)], draft.source) from None
     options = _options(reading)
     if not options.has(*_NEEDED):
-        problem = "no command in it has arguments of Megatron-LM, such as --num-layers"
-        remedy = "give the script that starts the training, or a DeepSpeed JSON"
+        problem = "contains no command with Megatron-LM arguments such as --num-layers"
+        remedy = "pass the script that launches training, or a DeepSpeed JSON config"
         raise PlanError([Fault("file", problem, remedy, 1, 1)], draft.source)
     nodes = options.number("nnodes", "num-nodes") or nodes
     per_node = options.number("nproc-per-node", "num-gpus") or per_node
@@ -78,7 +78,10 @@ def read_megatron(
     place(draft, Place(nodes, per_node, f"{draft.source}\n{text}"))
     read_environment(_environment(reading), draft)
     for line in options.unknown:
-        draft.leave(line, "only a run of the script could tell its value")
+        draft.leave(
+            line,
+            "the value is only known when the script runs, so the option is ignored",
+        )
     for name in options.rest():
         draft.leave(options.shown(name), reason_for(name))
 

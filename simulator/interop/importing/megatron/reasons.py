@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from fnmatch import fnmatchcase
 
-_LEARNING = "changes what is learned, not what a step costs"
-_DATA = "data are there in time (`cluster.read_rate` bounds them)"
-_APART = "no part of a step: logs, checkpoints, evaluation and ends"
-_LAUNCH = "how processes are started and find each other"
-_SMALL = "of no account in a step's time"
-_OTHER = "not known here, and not priced"
+_LEARNING = "affects convergence, not step time"
+_DATA = (
+    "data loading is assumed not to stall training (to limit it, set cluster.read_rate)"
+)
+_APART = "outside the training step (logging, checkpoints, evaluation, exit conditions)"
+_LAUNCH = "launcher, rendezvous and initialization options"
+_SMALL = "negligible effect on step time"
+_OTHER = "unrecognized option, ignored"
 
 _REASONS: Mapping[str, tuple[str, ...]] = {
     _LEARNING: (
@@ -63,22 +65,38 @@ _REASONS: Mapping[str, tuple[str, ...]] = {
     ),
 }
 _ALONE: Mapping[str, str] = {
-    "untie-embeddings-and-output-weights": "GPTs here share the table of embeddings"
-    " with the output, Llamas do not",
-    "mtp-num-layers": "blocks that predict further tokens are left out",
-    "hybrid-override-pattern": "layers with states are priced as blocks with attention:"
-    ' a config.json in model.file, as file = "config.json", has them',
-    "step-batch-size-schedule": "the whole batch from the first step on",
-    "pipeline-model-parallel-layout": "blocks are divided evenly",
-    "window-size": "attention looks back over all tokens",
-    "overlap-param-gather": "parameters are gathered after the optimizer",
-    "sequence-parallel": "nothing to divide without tensor ranks",
-    "overlap-moe-expert-parallel-comm": "messages to experts are not hidden",
-    "max-position-embeddings": "as many positions as tokens in a sample",
-    "num-query-groups": "only with --group-query-attention",
-    "tp-comm-overlap": "nothing to hide without tensor ranks that divide sequences",
-    "recompute-modules": "what `recompute_granularity` says, and no module more",
-    "spec": "the blocks of Megatron-LM's own GPT",
+    "untie-embeddings-and-output-weights": (
+        "weight tying follows the model family: tied for GPT, untied for Llama"
+    ),
+    "mtp-num-layers": "multi-token prediction layers are not modelled",
+    "hybrid-override-pattern": (
+        "state-space layers are modelled as attention layers; to model them, set file"
+        ' = "config.json" in [model] to a Hugging Face config'
+    ),
+    "step-batch-size-schedule": (
+        "batch size ramp-up is not modelled; the full batch is used from the first step"
+    ),
+    "pipeline-model-parallel-layout": "layers are split evenly across pipeline stages",
+    "window-size": "sliding-window attention is modelled as full attention",
+    "overlap-param-gather": (
+        "the parameter all-gather is modelled after the optimizer step, without overlap"
+    ),
+    "sequence-parallel": "has no effect without tensor parallelism",
+    "overlap-moe-expert-parallel-comm": (
+        "expert-parallel all-to-all is modelled without overlap"
+    ),
+    "max-position-embeddings": (
+        "the number of position embeddings is taken to be the sequence length"
+    ),
+    "num-query-groups": "has no effect without --group-query-attention",
+    "tp-comm-overlap": "has no effect without tensor and sequence parallelism",
+    "recompute-modules": (
+        "per-module recomputation is not modelled; only --recompute-granularity is used"
+    ),
+    "spec": (
+        "custom layer specs are not modelled; Megatron-LM's default GPT layer is"
+        " assumed"
+    ),
 }
 _ALONE = {
     **_ALONE,
@@ -93,7 +111,7 @@ def reason_for(option: str) -> str:
     """What is assumed where no key stands for an option.
 
     >>> reason_for("rampup-of-something")
-    'not known here, and not priced'
+    'unrecognized option, ignored'
     """
     if option in _ALONE:
         return _ALONE[option]

@@ -23,7 +23,11 @@ def read_degrees(options: Options, draft: Draft) -> None:
         draft.values.pop("parallelism.pipeline", None)
     sequence = options.number("ds-sequence-parallel-size")
     if sequence and sequence > 1:
-        draft.set("parallelism.context", sequence, "of Ulysses, priced as a ring")
+        draft.set(
+            "parallelism.context",
+            sequence,
+            "Ulysses sequence parallelism, modelled as ring attention",
+        )
     whole = options.number("expert-tensor-parallel-size")
     has_both = {"parallelism.expert", "parallelism.tensor"} <= draft.values.keys()
     if whole == 1 and has_both:
@@ -45,7 +49,10 @@ def read_splits(options: Options, draft: Draft) -> None:
         if kind == "allgather":
             draft.set("parallelism.context_method", "all-gather")
         elif kind and "a2a" in kind:
-            draft.leave(options.shown("cp-comm-type"), "priced as a ring")
+            draft.leave(
+                options.shown("cp-comm-type"),
+                "all-to-all context parallelism is modelled as ring attention",
+            )
     if options.has("use-tp-pp-dp-mapping"):
         draft.set("parallelism.order", "tensor-pipeline-data")
 
@@ -87,7 +94,7 @@ def _read_states(options: Options, draft: Draft) -> None:
         stage = by_name.get(strategy or "", 3)
     if not stage and options.has("deepspeed") and options.has("bf16"):
         stage = 1
-        note = "DeepSpeed's optimizer for bf16 divides its states at stage 0 too"
+        note = "DeepSpeed's BF16 optimizer shards its state even at ZeRO stage 0"
         draft.set("parallelism.zero", 1, note)
         return
     if stage:
@@ -115,8 +122,8 @@ def _read_recomputation(options: Options, draft: Draft) -> None:
     draft.set("parallelism.recompute", kind)
     if kind == "full" and (blocks or 1) > 1:
         draft.leave(
-            f"{blocks} blocks recomputed together",
-            "the input of each block is kept, not of each group",
+            f"{blocks} layers per activation checkpoint",
+            "modelled with one activation checkpoint per layer",
         )
     divided = ("distribute-saved-activations", "distribute-checkpointed-activations")
     if draft.number("parallelism.tensor") > 1 and options.has(*divided):

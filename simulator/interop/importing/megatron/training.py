@@ -24,7 +24,7 @@ def read_batch(options: Options, draft: Draft) -> None:
     """Fill in the table `batch`, and how long the run is."""
     micro = options.number("micro-batch-size", "batch-size")
     draft.set("batch.micro", micro)
-    draft.assume("batch.micro", 1, "not said")
+    draft.assume("batch.micro", 1, "assumed")
     whole = options.number("global-batch-size", "train-batch-size")
     draft.set("batch.global", whole)
     for option, key in (
@@ -37,7 +37,11 @@ def read_batch(options: Options, draft: Draft) -> None:
             draft.set(f"run.{key}", amount)
     if options.has("rampup-batch-size"):
         draft.leave(
-            options.shown("rampup-batch-size"), "the whole batch from the first step on"
+            options.shown("rampup-batch-size"),
+            (
+                "batch size ramp-up is not modelled; the full batch is used from the"
+                " first step"
+            ),
         )
 
 
@@ -49,7 +53,9 @@ def read_training(options: Options, draft: Draft) -> None:
     _read_formats(options, draft)
     name = (options.text("optimizer") or "adam").lower()
     if name not in _OPTIMIZERS:
-        draft.leave(options.shown("optimizer"), "priced as Adam")
+        draft.leave(
+            options.shown("optimizer"), "unsupported optimizer, modelled as Adam"
+        )
     draft.set("training.optimizer", _OPTIMIZERS.get(name, "adam"))
     if options.has("optimizer-cpu-offload", "cpu-optimizer"):
         draft.set("training.offload", True)
@@ -86,7 +92,7 @@ def _read_formats(options: Options, draft: Draft) -> None:
         precision = "fp8"
     if options.has("fp4-format"):
         precision = "fp8"
-        draft.leave(options.shown("fp4-format"), "priced as fp8")
+        draft.leave(options.shown("fp4-format"), "FP4 is modelled as FP8")
     draft.set("training.precision", precision)
     draft.set("training.gradient_precision", gradients)
 

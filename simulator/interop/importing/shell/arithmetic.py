@@ -71,7 +71,7 @@ def _value(node: ast.AST, value_of: Callable[[str], str], depth: int) -> int:
             every = all if isinstance(sign, ast.And) else any
             result = int(every(map(inner, values)))
         case _:
-            raise ValueError("is no arithmetic that is known here")
+            raise ValueError("is not a supported arithmetic expression")
     if abs(result) >= _LARGEST:
         raise ValueError("is too large")
     return result

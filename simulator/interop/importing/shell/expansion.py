@@ -94,7 +94,7 @@ def fields(raw: str, variables: Variables, depth: int = 0) -> list[str]:
         if piece.is_split and parts and text[-1:].isspace():
             is_open = False
     if sum(map(len, found)) > _LONGEST:
-        raise TooLong(f"a value has more than {_LONGEST:,} characters")
+        raise TooLong(f"a shell variable expands to more than {_LONGEST:,} characters")
     return found
 
 
@@ -102,7 +102,7 @@ def joined(raw: str, variables: Variables, depth: int = 0) -> str:
     """Text that a word becomes where nothing divides it, as in an assignment."""
     text = "".join(" ".join(p.values) for p in _pieces(raw, variables, depth))
     if len(text) > _LONGEST:
-        raise TooLong(f"a value has more than {_LONGEST:,} characters")
+        raise TooLong(f"a shell variable expands to more than {_LONGEST:,} characters")
     return text
 
 
@@ -114,7 +114,9 @@ def document(text: str, variables: Variables) -> str:
 def _pieces(raw: str, variables: Variables, depth: int) -> Iterator[_Piece]:
     """Parts of a word: quoted, expanded or plain."""
     if depth > _DEEPEST:
-        raise TooLong("its variables are nested without end")
+        raise TooLong(
+            "shell variables are nested too deeply or refer to each other in a cycle"
+        )
     place = 0
     while place < len(raw):
         sign, end = raw[place], part_end(raw, place)

@@ -100,7 +100,7 @@ class _Reader:
             result = self._statement(is_run=is_next)
             succeeded = result if is_next else succeeded
             if len(self.reading.commands) > _MOST_STEPS:
-                raise TooLong(f"it runs more than {_MOST_STEPS:,} commands")
+                raise TooLong(f"the script runs more than {_MOST_STEPS:,} commands")
         return "", succeeded
 
     def _statement(self, *, is_run: bool) -> bool:
