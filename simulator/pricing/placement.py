@@ -259,12 +259,14 @@ def _own_nics(cluster: Cluster) -> Count:
 def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
     """Adapters of a node for each of the groups that share them [1].
 
-    One transfer uses one adapter, unless each device has several of its own.
+    One transfer uses one adapter, unless each device has several of its own. The
+    senders are neighbours, and share an adapter even while others of the node are idle.
     """
     adapters = cluster.adapters_per_node / sharing
     if axis not in _TRANSFERS:
         return adapters
-    return minimum(adapters, _own_nics(cluster))
+    nearest = maximum(cluster.adapters_per_node / cluster.devices_per_node, 1 / sharing)
+    return minimum(adapters, nearest)
 
 
 def _is_any(condition: Count) -> bool:

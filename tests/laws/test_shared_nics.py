@@ -63,3 +63,19 @@ def test_the_switch_gives_two_ranks_what_an_idle_star_does(keys):
     star = switch.replace({"cluster.network.topology": "star"})
     expected = simulate(star, engine="analytical").step_time_s
     assert simulate(switch).step_time_s == pytest.approx(expected, rel=0.01)
+
+
+def test_neighbouring_senders_of_a_stage_share_their_nic_while_others_are_idle():
+    def send_time(nics):
+        tables = {
+            "model": {"name": "llama2-7b", "layers": 4},
+            "batch": {"global": 8, "micro": 1},
+            "parallelism": {"pipeline": 4},
+            "cluster": {"device": "a100", "nodes": 2, "devices_per_node": 4},
+        }
+        tables["cluster"]["network"] = {"link": "roce-25", "adapters_per_node": nics}
+        rows = simulate(Plan.from_mapping(tables)).to_json()["messages"]
+        return sum(row["alone_s"] for row in rows if row["op"] == "send")
+
+    assert send_time(2) == pytest.approx(send_time(1))
+    assert send_time(4) == pytest.approx(send_time(1) / 2, rel=0.05)

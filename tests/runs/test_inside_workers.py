@@ -37,3 +37,12 @@ def test_gossip_of_a_single_worker_exchanges_nothing(exchange):
     result = simulate(Plan.from_mapping(TABLES | {"synchronization": keys}))
     assert result.step_time_s == pytest.approx(result.run.step_time_s, rel=0.02)
     assert [pace.received for pace in result.run.paces] == [0]
+
+
+def test_pushes_of_a_worker_beside_the_server_are_not_listed_at_the_networks_time():
+    keys = {"scheme": "asynchronous", "workers": 4, "servers": 1}
+    slow = {"cluster.network.link": "ethernet-10"}
+    result = simulate(Plan.from_mapping(TABLES | {"synchronization": keys}, slow))
+    rows = result.to_json()["messages"]
+    (push,) = (row for row in rows if row["op"] == "push")
+    assert 0 < push["alone_s"] < result.step_time_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -14,8 +15,9 @@ from rehearsal.simulator.prediction.results.messages import Kind, Messages, Part
 from rehearsal.simulator.prediction.runs.run import Run
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Pace, Worker
+from rehearsal.simulator.pricing.servers import server_nodes
 from rehearsal.simulator.primitives.workload import Pattern
-from rehearsal.topologies.units import Bytes, PerSecond, Seconds
+from rehearsal.topologies.units import Bytes, BytesPerSecond, PerSecond, Seconds
 
 
 class Transfer(NamedTuple):
@@ -50,12 +52,43 @@ class WorkerMessages(Messages):
 
 
 def time_alone(
-    setting: Setting, send: Callable[[Run, Worker], Generator[simpy.Event, Any, Any]]
+    setting: Setting,
+    send: Callable[[Run, Worker], Generator[simpy.Event, Any, Any]],
+    number: int = -1,
 ) -> Seconds:
-    """Time of something that the last worker sends while all others are idle [s]."""
+    """Time of something that one worker sends while all others are idle [s]."""
     run = Run(setting, 1)
-    run.clock.run(until=run.clock.process(send(run, run.workers[-1])))
+    run.clock.run(until=run.clock.process(send(run, run.workers[number])))
     return run.clock.now
+
+
+def served_time(
+    setting: Setting,
+    send: Callable[[Run, Worker], Generator[simpy.Event, Any, Any]],
+    rates: Sequence[BytesPerSecond],
+) -> Seconds:
+    """Idle time of a push or pull, mean over all that the workers make [s].
+
+    A worker on a server's node is done sooner than the others, and may make far more.
+
+    Args:
+        setting: what the run is of.
+        send: makes one.
+        rates: at which each worker does so [B/s].
+    """
+    keys, nodes = setting.keys, setting.outer.num_nodes
+    hosts = set(
+        server_nodes(keys.servers or nodes, nodes, is_dedicated=keys.dedicated_servers)
+    )
+    kinds: dict[int, list[int]] = defaultdict(list)
+    for number in range(len(rates)):
+        first = number * setting.span // setting.per_node
+        kinds[len(hosts.intersection(range(first, first + setting.span)))].append(
+            number
+        )
+    times = [time_alone(setting, send, alike[-1]) for alike in kinds.values()]
+    weights = [sum(rates[number] for number in alike) for alike in kinds.values()]
+    return fmean(times, weights if any(weights) else None)
 
 
 def sent_rate(paces: Sequence[Pace], size: Bytes) -> PerSecond:

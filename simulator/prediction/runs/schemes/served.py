@@ -15,7 +15,7 @@ from rehearsal.simulator.prediction.runs.transfers import (
     Transfer,
     received_rate,
     sent_rate,
-    time_alone,
+    served_time,
 )
 from rehearsal.simulator.prediction.runs.worker import Pace
 from rehearsal.topologies.units import Bytes
@@ -44,8 +44,16 @@ class Served(Scheme):
         def servers(run: Run) -> Servers:
             return Servers(run.clock, setting, push=Push(up))
 
-        push = time_alone(setting, lambda run, worker: servers(run).send(worker))
-        pull = time_alone(setting, lambda run, worker: servers(run).pull(worker))
+        push = served_time(
+            setting,
+            lambda run, worker: servers(run).send(worker),
+            [pace.sent for pace in paces],
+        )
+        pull = served_time(
+            setting,
+            lambda run, worker: servers(run).pull(worker),
+            [pace.received for pace in paces],
+        )
         return (
             Transfer(self.pushed, "push", count, up, sent_rate(paces, up), push),
             Transfer(
