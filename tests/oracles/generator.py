@@ -286,7 +286,11 @@ def scheme(rng, plan):
     }
     name = rng.choice([*options, "local-sgd", "diloco", "gossip"])
     keys = {"synchronization.scheme": name, "synchronization.workers": workers}
-    return keys | _some(rng, "synchronization", 0.5, **options[name])
+    keys |= _some(rng, "synchronization", 0.5, **options[name])
+    if keys.get("synchronization.exchange") == "ad-psgd":
+        # It exchanges without pause, and every exchange costs time to simulate.
+        keys["synchronization.latency"] = "20 ms"
+    return keys
 
 
 @feature(0.1)
