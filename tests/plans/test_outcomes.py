@@ -2,6 +2,7 @@
 
 import pytest
 
+from rehearsal import Plan, simulate
 from tests.plans.outcomes import EXPECTED, file_of, outcome, plans
 
 EXPLAIN = (
@@ -23,3 +24,13 @@ def test_an_example_plan_runs_or_says_that_it_does_not_fit(plan):
 
 def test_there_is_no_expected_output_without_a_plan():
     assert sorted(EXPECTED.glob("*.txt")) == sorted(map(file_of, plans()))
+
+
+def test_oversubscription_changes_the_leaf_spine_example():
+    (file,) = (plan for plan in plans() if plan.stem == "gpt-1.3b-leaf-spine")
+    plan = Plan.load(file)
+    wider, written, narrower = (
+        simulate(plan.replace({"cluster.network.oversubscription": ratio})).step_time_s
+        for ratio in (2, plan.cluster.network.oversubscription, 8)
+    )
+    assert 1.5 * wider < written < narrower / 1.5
