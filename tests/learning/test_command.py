@@ -84,7 +84,7 @@ def test_divergence_has_a_time(command, tmp_path):
         (("--set", "training.optimizer=muon"), "training.optimizer"),
         (("--rate", "0"), "--rate"),
         (("--problem", "digit"), "--problem"),
-        (("--plot", "a.gif"), "unknown picture format"),
+        (("--plot", "a.gif"), "unknown image format"),
         (("--scheme", ""), "--scheme"),
         (("--scheme", "local-sdg"), "--scheme local-sdg: synchronization.scheme"),
         (("--scheme", "local-sgd period"), "--scheme period"),

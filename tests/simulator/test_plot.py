@@ -56,7 +56,7 @@ def test_the_breakdown_names_parts_memory_and_units(result, tmp_path):
     words = words_of(path)
     for word in (
         *("ResNet-50 on 16 V100", "compute", "exposed communication", "weights"),
-        *("capacity", "[ms]", "[GiB]", "nine of ten"),
+        *("capacity", "[ms]", "[GiB]", "90% interval"),
     ):
         assert word in words
 
@@ -64,7 +64,7 @@ def test_the_breakdown_names_parts_memory_and_units(result, tmp_path):
 def test_what_does_not_fit_is_said_in_the_picture(gpt, tmp_path):
     small = gpt.replace({"cluster.device": "v100-sxm2-16gb"})
     plot_breakdown(simulate(small, engine="analytical"), tmp_path / "parts.svg")
-    assert "DOES NOT FIT" in words_of(tmp_path / "parts.svg")
+    assert "OOM: peak" in words_of(tmp_path / "parts.svg")
 
 
 @pytest.mark.parametrize("suffix", [".svg", ".png", ".PNG"])
@@ -144,7 +144,7 @@ def test_a_long_timeline_is_drawn_at_its_two_ends(pipeline):
 def test_a_timeline_names_stages_and_micro_batches(pipeline, tmp_path):
     plot_timeline(pipeline, tmp_path / "time.svg")
     words = words_of(tmp_path / "time.svg").splitlines()
-    assert "stage 0 (64 devices)" in words
+    assert "stage 0 (64 GPUs)" in words
     assert "forward" in words
     last = str(pipeline.job.plan.num_microbatches - 1)
     assert {"0", last} <= set(words)

@@ -1,8 +1,8 @@
-"""A prediction as one page that opens in a browser, offline, and says all of it.
+"""A prediction as a self-contained HTML report.
 
-The answer comes first, then where the step goes, what runs when, what fills memory,
-which keys move the time most, sliders over predictions made beforehand, and on what
-all of it rests. The page loads nothing and needs no script but for the sliders.
+The page has the summary, the time breakdown, a sensitivity chart, sliders over
+precomputed variants, the timeline, peak memory and provenance. It loads no resources,
+and only the sliders need JavaScript.
 """
 
 from rehearsal.simulator.output.page.document import page_of

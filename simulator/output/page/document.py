@@ -1,4 +1,4 @@
-"""The page as a whole: predictions for its bars and sliders, its style and script."""
+"""Assembles the HTML report and simulates the variants for its chart and sliders."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def _predicted(result: Prediction) -> tuple[list[Move], Grid]:
     alone = questions(plan, engine, most)
     asked = [*alone, *grid_questions(plan, chosen, engine)]
     points: dict[int, Point] = {}
-    with Progress("trying changes", len(asked)) as progress, Cores() as cores:
+    with Progress("simulating variants", len(asked)) as progress, Cores() as cores:
         for index, point in Predictions(plan, cores).each(asked):
             points[index] = point
             progress.show(len(points), described(point.settings))
@@ -101,8 +101,8 @@ def _what_if(varied: Grid) -> str:
         "What if",
         "<noscript><p>The sliders need JavaScript.</p></noscript>",
         f'<form id="what-if" hidden>{inputs}<table><thead><tr><td></td>'
-        '<th scope="col">as planned</th><th scope="col">then</th></tr></thead>'
+        '<th scope="col">plan</th><th scope="col">with changes</th></tr></thead>'
         f'<tbody>{rows}</tbody></table><p role="status"></p>'
-        '<button type="reset">As planned</button></form>',
+        '<button type="reset">Reset</button></form>',
         f'<script type="application/json" id="grid">{data}</script>',
     )

@@ -17,6 +17,7 @@ from rehearsal.simulator.output.page.moves import (
     value_of,
 )
 from rehearsal.simulator.output.reporting.columns import rate
+from rehearsal.simulator.output.reporting.terms import cluster_noun
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.cost import run_cost
 from rehearsal.simulator.prediction.results.prediction import Engine
@@ -111,9 +112,9 @@ def questions(plan: Plan, chosen: Sequence[Slider], engine: Engine) -> list[Ques
 
 def grid(plan: Plan, chosen: tuple[Slider, ...], points: Sequence[Point]) -> Grid:
     """Sliders with what was predicted for them, in the order of `questions`."""
-    names = ["step time", "throughput", "memory of a device"]
+    names = ["step time", "throughput", f"peak memory per {cluster_noun(plan.cluster)}"]
     if plan.run:
-        names += ["whole run", "money"]
+        names += ["full run", "cost"]
     return Grid(
         sliders=chosen,
         start=tuple(s.values.index(value_of(plan, s.key)) for s in chosen),
@@ -127,7 +128,7 @@ def _cell(point: Point, count: int) -> tuple[str, ...]:
     measures, plan = point.measures, point.plan
     if measures is None or plan is None:
         return (*["–"] * count, f"cannot run: {point.reason}")
-    remark = "" if point.is_feasible else "does not fit in memory"
+    remark = "" if point.is_feasible else "out of memory (OOM)"
     figures = [
         format_quantity(measures.step_time_s, "s"),
         f"{rate(measures.samples_per_s)} samples/s",

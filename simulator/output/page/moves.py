@@ -29,6 +29,19 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
     "synchronization.overlap": (False, True),
     "training.precision": ("bf16", "fp8"),
 }
+_LABELS = {
+    "batch.global": "global batch size",
+    "batch.micro": "micro-batch size",
+    "cluster.network.adapters_per_node": "NICs per node",
+    "cluster.network.link": "network",
+    "parallelism.overlap_tensor": "TP communication overlap",
+    "parallelism.pipeline": "PP size",
+    "parallelism.recompute": "activation checkpointing",
+    "parallelism.sequence": "sequence parallelism",
+    "parallelism.tensor": "TP size",
+    "parallelism.zero": "ZeRO stage",
+    "synchronization.overlap": "DP communication overlap",
+}
 _LINKS = ("ethernet-10", "ethernet-100", "infiniband-hdr", "infiniband-ndr")
 # What follows from others, and would not fit them once they change.
 FOLLOWING = {"parallelism.data": None}
@@ -97,13 +110,12 @@ def _speed(link: str) -> tuple[float, str]:
 
 
 def spoken(key: str) -> str:
-    """A key as people say it.
+    """The label of a key on the page.
 
-    >>> spoken("cluster.network.adapters_per_node"), spoken("batch.micro")
-    ('adapters per node', 'micro batch')
+    >>> spoken("cluster.network.adapters_per_node"), spoken("cluster.nodes")
+    ('NICs per node', 'nodes')
     """
-    table, _, name = key.rpartition(".")
-    return f"{name.replace('_', ' ')}{' batch' * (table == 'batch')}"
+    return _LABELS.get(key, key.rpartition(".")[2])
 
 
 def value_of(plan: Plan, key: str) -> Any:
@@ -150,5 +162,5 @@ def _gain(move: Move) -> tuple[bool, bool, float]:
 
 def _text(value: Any) -> str:
     if isinstance(value, bool):
-        return "yes" if value else "no"
+        return "on" if value else "off"
     return f"{value:,}" if isinstance(value, int) else str(value)

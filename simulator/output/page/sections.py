@@ -163,7 +163,8 @@ def timeline(result: Prediction) -> str:
     figure.suptitle("")  # the page has its own
     whose = "one worker's local step" if result.run else "one step"
     said = (
-        f"Timeline of {whose}: one row per pipeline stage. Numbers are micro-batches."
+        f"Timeline of {whose}, one row per pipeline stage. Numbers are micro-batches. "
+        "Blocking collectives are drawn as part of their pass."
     )
     label = f'role="group" aria-label="{said}" tabindex="0"'
     picture = f"<figure {label}>{svg_of(figure)}</figure>"

@@ -19,19 +19,25 @@ from rehearsal.simulator.output.plot.style import (
     title_of,
     unit_of,
 )
+from rehearsal.simulator.output.reporting.summary import (
+    fit_text,
+    layout_text,
+    step_time_text,
+)
+from rehearsal.simulator.output.reporting.terms import MEMORY_NAMES, cluster_noun
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import format_memory, format_quantity, number_in
 
-_MEMORY = {
-    "weights": ("weights", "#3b6ea5"),
-    "gradients": ("gradients", "#7ba6d1"),
-    "optimizer": ("optimizer state", "#4f9d86"),
-    "activations": ("activations", "#e0b43c"),
-    "working": ("gradients and copies", "#c98fb0"),
-    "workspace": ("convolution workspace", "#9a6fb0"),
-    "buffers": ("communication buffers", "#e08a3c"),
-    "allocator": ("allocator, unused", "#dfe3ea"),
-    "overhead": ("context and libraries", "#c3c9d4"),
+_MEMORY_COLOURS = {
+    "weights": "#3b6ea5",
+    "gradients": "#7ba6d1",
+    "optimizer": "#4f9d86",
+    "activations": "#e0b43c",
+    "working": "#c98fb0",
+    "workspace": "#9a6fb0",
+    "buffers": "#e08a3c",
+    "allocator": "#dfe3ea",
+    "overhead": "#c3c9d4",
 }
 _LEAST_LABELLED = 0.07  # of the axis: narrower segments have no room for their number
 _LEAST_SHARE = 5e-4  # of the total: what is less is not seen
@@ -40,10 +46,10 @@ _LEAST_SHARE = 5e-4  # of the total: what is less is not seen
 def plot_breakdown(
     result: Prediction, path: str | os.PathLike[str] | None = None
 ) -> Figure:
-    """Parts of the step and of memory as bars, written to `path` if given.
+    """Plot the step time and memory breakdown, and save it to `path` if given.
 
     Raises:
-        UnknownFormat: the suffix of `path` is none that is written.
+        UnknownFormat: `path` does not end in `.svg` or `.png`.
     """
     return finished(lambda: _breakdown(result), path)
 
@@ -67,10 +73,15 @@ class _Bar:
 
 def _breakdown(result: Prediction) -> Figure:
     layout = ConstrainedLayoutEngine(h_pad=0.09, w_pad=0.14, hspace=0.09)
-    figure = Figure(figsize=(9.0, 4.9), layout=layout)
+    figure = Figure(figsize=(9.0, 5.2), layout=layout)
     above, below = figure.subplots(2, 1)
     figure.suptitle(
-        title_of(result), x=0.018, ha="left", fontsize=12, fontweight="bold", color=INK
+        f"{title_of(result)}\n{layout_text(result)}",
+        x=0.018,
+        ha="left",
+        fontsize=11,
+        fontweight="bold",
+        color=INK,
     )
     _step_bar(above, result)
     _memory_bar(below, result)
@@ -85,13 +96,7 @@ def _step_bar(axes: Axes, result: Prediction) -> None:
     ]
     unit = unit_of(format_quantity(result.step_time_s, "s"))
     low, high = result.interval_s
-    mesh = result.job.plan.parallelism
-    axes.set_title(
-        f"step time {format_quantity(result.step_time_s, 's')}, between "
-        f"{format_quantity(low, 's')} and {format_quantity(high, 's')} in nine of ten "
-        f"cases  ·  MFU {result.mfu:.1%}  ·  tensor {mesh.tensor} x pipeline "
-        f"{mesh.pipeline} x data {mesh.data}"
-    )
+    axes.set_title(f"step time {step_time_text(result)}  ·  MFU {result.mfu:.1%}")
     bar = _Bar(parts, result.step_time_s, unit, lambda v: format_quantity(v, "s"))
     _draw_bar(axes, bar, end=high)
     middle = number_in(result.step_time_s, unit)
@@ -101,26 +106,23 @@ def _step_bar(axes: Axes, result: Prediction) -> None:
         linewidth=1,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.85)
-    axes.set_xlabel(f"time of one step, mean over devices [{unit}]")
+    noun = cluster_noun(result.plan.cluster)
+    axes.set_xlabel(f"time per step, mean over {noun}s [{unit}]")
 
 
 def _memory_bar(axes: Axes, result: Prediction) -> None:
     capacity = result.memory_device.memory
-    parts = [(*_MEMORY[key], v) for key, v in result.memory.parts().items()]
+    parts = [
+        (MEMORY_NAMES[key], _MEMORY_COLOURS[key], size)
+        for key, size in result.memory.parts().items()
+    ]
     parts = [part for part in parts if part[2] / capacity >= _LEAST_SHARE]
     unit = unit_of(format_memory(capacity))
     fits = result.memory_peak_bytes <= capacity
-    where = "the fullest device"
+    title = fit_text(result)
     if result.job.plan.parallelism.pipeline > 1:
-        where += f" (pipeline rank {result.memory_rank})"
-    verdict = {"yes": "", "close": ": CLOSE TO FULL", "no": ": DOES NOT FIT"}[
-        result.fits
-    ]
-    axes.set_title(
-        f"memory of {where} {format_memory(result.memory_peak_bytes)} of "
-        f"{format_memory(capacity)}{verdict}",
-        color=INK if fits else ALARM,
-    )
+        title += f", on pipeline rank {result.memory_rank}"
+    axes.set_title(title, color=INK if fits else ALARM)
     end = max(capacity, result.memory_peak_bytes)
     _draw_bar(axes, _Bar(parts, capacity, unit, format_memory), end=1.04 * end)
     limit = number_in(capacity, unit)
@@ -137,7 +139,7 @@ def _memory_bar(axes: Axes, result: Prediction) -> None:
         color=INK if fits else ALARM, fontsize=8,
     )  # fmt: skip
     axes.set_ylim(-0.5, 0.7)
-    axes.set_xlabel(f"memory, and shares of the capacity [{unit}]")
+    axes.set_xlabel(f"peak memory [{unit}]; percentages are of the capacity")
 
 
 def _draw_bar(axes: Axes, bar: _Bar, *, end: float) -> None:

@@ -18,13 +18,13 @@ from rehearsal.topologies.graphs.network import CutError
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.machine import Machine
 
-_UTILIZATION = "utilization over the {span} [1]"
-_RING = "bytes for each byte that a node sends around a ring [1]"
-_DEVICE_RING = "bytes for each byte that a device sends around a ring [1]"
+_UTILIZATION = "link utilization over the {span}"
+_RING = "link load of a ring over all nodes (1 = one flow)"
+_DEVICE_RING = "link load of a ring over all devices (1 = one flow)"
 
 
 class NoNetwork(RehearsalError):  # noqa: N818 - says what holds
-    """A plan without a graph, of which there is nothing to draw."""
+    """A plan without a topology graph to plot."""
 
     exit_code = 2
 
@@ -36,21 +36,20 @@ def plot_network(
     utilization: ArrayLike | None = None,
     seed: int = 0,
 ) -> Figure:
-    """A drawing of a plan's network, written to `path` if given.
+    """Plot a plan's network, and save it to `path` if given.
 
-    The colour of a link is its utilization over the step; without one, what a ring over
-    all nodes, in the order of the plan, would load it with. Of a single node the inside
-    is drawn, and the ring is over its devices.
+    Links are coloured by `utilization`. Without it, the colour is the load of a ring
+    over all nodes in the plan's ring order. For a single node, the plot shows the
+    intra-node topology and a ring over its devices.
 
     Args:
-        plan: whose network is drawn.
-        path: of an SVG or PNG file.
-        utilization: of each link over the step, or the collective; those of the
-            network first, then those inside nodes [1].
-        seed: of the hash, where paths are hashed.
+        plan: a training or collective plan with a topology graph.
+        path: an SVG or PNG file.
+        utilization: per link, inter-node links first, then intra-node links [1].
+        seed: seed of the ECMP hash.
 
     Raises:
-        NoNetwork: the plan names no graph between its nodes, or inside its only one.
+        NoNetwork: the plan has no topology graph.
     """
     check_network(plan)
     file = None if path is None else os.fspath(path)
@@ -80,13 +79,13 @@ def check_network(plan: Plan | CollectivePlan) -> None:
     if plan.cluster.nodes == 1:
         if plan.cluster.node is None:
             raise NoNetwork(
-                "one node has no network to draw; "
+                "a plan with one node has no inter-node network to plot; "
                 "try --set cluster.node.topology=switch"
             )
         return
     if network is None or network.topology == "switch":
         raise NoNetwork(
-            'topology = "switch" has no links to draw; '
+            'topology = "switch" models no individual links to plot; '
             "try --set cluster.network.topology=star"
         )
 

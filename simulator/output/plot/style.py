@@ -1,4 +1,4 @@
-"""What all pictures have in common: colours, fonts, formats, and how one is written."""
+"""Colours, fonts and file formats that all plots share."""
 
 from __future__ import annotations
 
@@ -12,19 +12,22 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.output.reporting.terms import PART_NAMES
 from rehearsal.simulator.planning.node_devices import device_counts
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.process.writing import whole_file
 
-# Part of the step: its name and its colour, told apart by colour-blind readers too.
-PARTS = {
-    "compute_s": ("compute", "#3b6ea5"),
-    "exposed_communication_s": ("exposed communication", "#e08a3c"),
-    "bubble_s": ("pipeline bubble", "#c3c9d4"),
-    "synchronization_s": ("waiting for other ranks", "#8f7ab8"),
-    "host_s": ("waiting for the host", "#c8504f"),
-    "other_s": ("other", "#7f7f7f"),
+# Colour-blind readers can tell these apart.
+_PART_COLOURS = {
+    "compute_s": "#3b6ea5",
+    "exposed_communication_s": "#e08a3c",
+    "bubble_s": "#c3c9d4",
+    "synchronization_s": "#8f7ab8",
+    "host_s": "#c8504f",
+    "other_s": "#7f7f7f",
 }
+PARTS = {key: (PART_NAMES[key], colour) for key, colour in _PART_COLOURS.items()}
+"""Name and colour of each part of the step."""
 INK, FAINT, ALARM = "#22262e", "#8a919e", "#b3261e"
 STYLE: dict[Any, Any] = {
     "axes.edgecolor": FAINT,
@@ -54,16 +57,14 @@ _METADATA: dict[str, dict[str, Any]] = {".svg": {"Date": None}, ".png": {}}
 
 
 class UnknownFormat(RehearsalError):  # noqa: N818 - says what holds
-    """A file name whose suffix is no picture that is written."""
+    """A plot path whose suffix is not `.svg` or `.png`."""
 
     exit_code: ClassVar[int] = 2
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         suffix = Path(path).suffix
-        problem = (
-            f"unknown picture format '{suffix}'" if suffix else "no picture format"
-        )
-        near = Path(path).with_suffix(".svg") if Path(path).name else "picture.svg"
+        problem = f"unknown image format '{suffix}'" if suffix else "no file extension"
+        near = Path(path).with_suffix(".svg") if Path(path).name else "plot.svg"
         super().__init__(
             f"{os.fspath(path) or 'the path'}: {problem}; allowed: "
             f"{', '.join(_METADATA)}, such as {near}"

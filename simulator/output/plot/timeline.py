@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from rehearsal.simulator.output.plot.style import (
-    FAINT,
     INK,
     finished,
     readable_on,
     title_of,
     unit_of,
 )
+from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Span
 from rehearsal.topologies.units import Seconds, format_quantity, number_in
@@ -30,12 +30,13 @@ _PHASES = {
     "forward": ("forward", "#3b6ea5"),
     "backward": ("backward", "#7fb08a"),
     "step": ("optimizer step", "#8f7ab8"),
-    "message": ("message", "#e08a3c"),
+    "message": ("communication", "#e08a3c"),
 }
 _MAX_RANKS = 64
+_MAX_STACKED = 16  # ranks up to which the two panels are drawn one above the other
 _MAX_PASSES = 64  # of one rank; beyond, its two ends are drawn
 _END_PASSES = 24  # of one rank in each of them
-_DIGIT = 0.0062  # width of one in a box, as a share of the figure
+_DIGIT = 0.0078  # width of one in a box, as a share of the figure
 # Of each stream, offset and height in a rank's row; collectives share a lane.
 _LANES = {
     "compute": (0.0, 0.56),
@@ -54,10 +55,10 @@ _MIDDLE = 0.29  # of a rank's row: where its name and its passes' numbers stand
 def plot_timeline(
     result: Prediction, path: str | os.PathLike[str] | None = None
 ) -> Figure:
-    """Picture of the ops over time, by rank and stream, written to `path` if given.
+    """Plot the ops of one step by rank and stream, and save it to `path` if given.
 
     Raises:
-        UnknownFormat: the suffix of `path` is none that is written.
+        UnknownFormat: `path` does not end in `.svg` or `.png`.
     """
     return finished(lambda: _timeline(result), path)
 
@@ -66,11 +67,11 @@ def _timeline(result: Prediction) -> Figure:
     ranks = min(len(result.timeline.roles), _MAX_RANKS)
     spans = [s for s in result.timeline.spans if s.rank < ranks and s.end > s.start]
     windows = list(_windows(spans, result.timeline.step_time))
-    height = min(14.0, 1.9 + 0.42 * ranks)
+    # Stacked panels get the full width; deep pipelines need the height for ranks.
+    rows, columns = (len(windows), 1) if ranks <= _MAX_STACKED else (1, len(windows))
+    height = 1.0 + rows * min(15.0, 1.1 + 0.42 * ranks)
     figure = Figure(figsize=(11.0, height), layout="constrained")
-    panels: Sequence[Axes] = figure.subplots(
-        1, len(windows), sharey=True, squeeze=False
-    )[0]
+    panels = list(figure.subplots(rows, columns, sharey=True, squeeze=False).flat)
     time = format_quantity(result.step_time_s, "s")
     figure.suptitle(
         f"{title_of(result)}: one step of {time}",
@@ -78,11 +79,11 @@ def _timeline(result: Prediction) -> Figure:
     )  # fmt: skip
     unit = unit_of(format_quantity(windows[0][1] - windows[0][0], "s"))
     for axes, (start, end) in zip(panels, windows, strict=True):
-        _draw_window(axes, spans, (start, end), unit, _DIGIT * len(windows))
+        _draw_window(axes, spans, (start, end), unit, _DIGIT * columns)
         axes.set_xlabel(f"time [{unit}]")
     if len(windows) > 1:
-        panels[0].set_title("beginning", color=FAINT)
-        panels[1].set_title("end", color=FAINT)
+        panels[0].set_title("start of the step")
+        panels[1].set_title("end of the step")
     _name_ranks(panels[0], result, ranks)
     handles = [
         Patch(color=colour, label=name)
@@ -169,20 +170,21 @@ def _name_pass(
     if number.isdecimal() and is_wide and is_inside:
         middle = number_in((span.start + span.end) / 2, unit)
         axes.text(
-            middle, span.rank + _MIDDLE, number, ha="center", va="center", fontsize=6.5,
+            middle, span.rank + _MIDDLE, number, ha="center", va="center", fontsize=8,
             color=readable_on(_PHASES[span.op.body.phase][1]), clip_on=True,
         )  # fmt: skip
 
 
 def _name_ranks(axes: Axes, result: Prediction, ranks: int) -> None:
     roles = result.timeline.roles
+    noun = cluster_noun(result.plan.cluster)
     names = []
     for role in roles[:ranks]:
         name = f"stage {role.pipeline}"
         if role.multiplicity > 1:
-            name += f" ({role.multiplicity:,} devices)"
+            name += f" ({counted(role.multiplicity, noun)})"
         elif len(roles) > 1:
-            name += f", data {role.data}, tensor {role.tensor}"
+            name += f", DP rank {role.data}, TP rank {role.tensor}"
         names.append(name)
     axes.set_yticks([rank + _MIDDLE for rank in range(ranks)], names)
     axes.set_ylim(ranks - 0.02, -0.12)  # the first rank on top

@@ -57,7 +57,7 @@ def summary_text(result: Prediction) -> str:
         *(("WARNING", text) for text in warnings(result)),
         ("memory", fit_text(result)),
         *(("", text) for text in _remedy(result)),
-        ("step time", _step_time(result)),
+        ("step time", step_time_text(result)),
         ("throughput", _throughput(result)),
         *_utilization(result),
         ("bottleneck", bottleneck_text(result)),
@@ -196,7 +196,8 @@ def interval_name(*, is_measured: bool) -> str:
     return "90% interval" if is_measured else "assumed 90% interval"
 
 
-def _step_time(result: Prediction) -> str:
+def step_time_text(result: Prediction) -> str:
+    """The step time and its interval."""
     low, high = (format_quantity(bound, "s") for bound in result.interval_s)
     time = format_quantity(result.step_time_s, "s")
     if result.status == "out_of_memory":

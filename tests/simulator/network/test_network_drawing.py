@@ -1,5 +1,7 @@
 """Every family can be drawn, the same each time, with its loads as colour."""
 
+from itertools import combinations
+
 import numpy as np
 import pytest
 
@@ -41,6 +43,22 @@ def test_no_two_nodes_are_in_one_place(family, parameters):
     assert len(np.unique(places, axis=0)) == network.num_nodes
 
 
+@pytest.mark.parametrize(
+    ("family", "parameters"),
+    [
+        *FAMILIES,
+        ("fat-tree", {"k": 8}),
+        ("star", {"hosts": 60}),
+        ("ring", {"hosts": 64}),
+    ],
+)
+def test_labels_are_shown_and_do_not_overlap(family, parameters):
+    (axes,) = draw(build(family, **parameters, **LINK)).axes
+    boxes = [text.get_window_extent() for text in axes.texts]
+    assert len(boxes) >= 3
+    assert not any(a.overlaps(b) for a, b in combinations(boxes, 2))
+
+
 def test_without_loads_there_is_no_scale():
     network = build("ring", hosts=4, **LINK)
     assert len(draw(network).axes) == 1
@@ -71,7 +89,7 @@ def test_the_network_of_a_plan_is_drawn_with_its_load(tmp_path, family):
     plan = Plan.from_mapping(PLAN, {"cluster.network.topology": family})
     path = tmp_path / "network.svg"
     figure = plot_network(plan, path)
-    assert "around a ring" in figure.axes[1].get_ylabel()
+    assert "ring over all nodes" in figure.axes[1].get_ylabel()
     assert path.stat().st_size > 0
 
 
@@ -112,7 +130,7 @@ def one_node():
 def test_the_inside_of_a_plans_only_node_is_drawn(tmp_path):
     path = tmp_path / "node.svg"
     plan = one_node()
-    assert "that a device sends" in plot_network(plan).axes[1].get_ylabel()
+    assert "ring over all devices" in plot_network(plan).axes[1].get_ylabel()
     result = simulate(plan)
     figure = plot_network(plan, path, utilization=utilization(result))
     assert figure.axes[0].get_title(loc="left") == "hybrid-cube-mesh of 8"
