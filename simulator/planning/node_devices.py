@@ -84,7 +84,9 @@ def on_device(plan: Plan, name: str, like: Plan | None = None) -> Plan:
         "parallelism.recompute": mesh.recompute,
     }
     if mesh.zero:
-        changes |= {"parallelism.zero": mesh.zero, "parallelism.shard": mesh.shard}
+        # Left out, the group is all replicas of a worker, however many those are.
+        shard = None if mesh.shard == mesh.replicas else mesh.shard
+        changes |= {"parallelism.zero": mesh.zero, "parallelism.shard": shard}
     network = plan.cluster.network
     if network and "network" not in plan.cluster.model_fields_set:
         # The default network is that of `cluster.device`; another may have none.

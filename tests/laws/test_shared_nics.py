@@ -49,6 +49,7 @@ def test_a_middle_stage_sends_activations_and_gradients_through_one_nic():
         {"parallelism.pipeline": 2, "parallelism.schedule": "dualpipe"},
         # A step of ring attention leaves a node through the sender's NIC alone.
         {"parallelism.context": 4, "cluster.network.link": "infiniband-sdr"},
+        {"parallelism.context": 4, "cluster.network.adapters_per_node": 1},
     ],
 )
 def test_the_switch_gives_two_ranks_what_an_idle_star_does(keys):

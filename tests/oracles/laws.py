@@ -20,7 +20,7 @@ ROUNDING = 1e-9
 # Exception: workers that do not wait for each other have no common step. Their rate is
 # a mean over a few thousand steps, at whose ends exchanges are under way.
 SAMPLING = 2e-3
-FOLDED_OVERLAP = 0.02
+FOLDED_OVERLAP, FOLDED_PLACEMENT = 0.02, 0.1
 STAR = 0.02
 TRAINING_LAWS, COLLECTIVE_LAWS = [], []
 
@@ -184,6 +184,10 @@ def shortcut_equals_full(case):
     if _differ(short.memory_peak_bytes, full.memory_peak_bytes):
         yield "the peak memory is another with is_folded=False"
     difference = abs(short.step_time_s - full.step_time_s)
+    if _straddles_nodes(case) and difference <= FOLDED_PLACEMENT * case.time:
+        # Exception: folding keeps all replicas in lockstep. Where they straddle nodes
+        # in different ways, their messages meet on a graph's cables at other times.
+        return
     if ROUNDING * case.time < difference <= FOLDED_OVERLAP * case.time:
         # Exception: overlapped messages slow kernels, and a folded pass knows the share
         # of its kernels but not their positions. Without that slowdown it is exact.
@@ -192,6 +196,16 @@ def shortcut_equals_full(case):
         full = simulate(case.loaded, profile=profile, is_folded=False)
     if _differ(short.step_time_s, full.step_time_s):
         yield f"{short.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
+
+
+def _straddles_nodes(case):
+    """Whether blocks of neighbouring ranks lie differently on the nodes of a graph."""
+    mesh, per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    inner = mesh.pipeline if mesh.order == "tensor-pipeline-data" else mesh.context
+    return "cluster.network.topology" in case.plan and any(
+        block % per_node and per_node % block
+        for block in (mesh.tensor, mesh.tensor * inner)
+    )
 
 
 @law(TRAINING_LAWS, COLLECTIVE_LAWS)
@@ -226,7 +240,10 @@ def _star_exception(case):
         high = 2.5
     # Exception: the stages of a pipeline push to the servers at different times. The
     # switch takes them to contend, and the analytical engine on a star never does.
-    if "sharded" in algorithms and case.settings.parallelism.pipeline > 1:
+    if (
+        any(row.get("op") == "push" for row in rows)
+        and case.settings.parallelism.pipeline > 1
+    ):
         low = 1 / case.settings.parallelism.pipeline
     return low, high
 

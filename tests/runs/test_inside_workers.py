@@ -46,3 +46,21 @@ def test_pushes_of_a_worker_beside_the_server_are_not_listed_at_the_networks_tim
     rows = result.to_json()["messages"]
     (push,) = (row for row in rows if row["op"] == "push")
     assert 0 < push["alone_s"] < result.step_time_s
+
+
+def test_dedicated_servers_behind_node_graphs_need_a_network_with_spare_hosts():
+    keys = {"scheme": "parameter-server", "dedicated_servers": True, "servers": 2}
+    tables = TABLES | {"synchronization": keys}
+    node = {"cluster.node": {"topology": "nvlink-pairs", "pcie": "pcie-4-x16"}}
+    with pytest.raises(PlanError, match="servers need hosts on a network graph"):
+        Plan.from_mapping(tables, node)
+    network = {"link": "roce-100", "topology": "leaf-spine", "leaves": 3}
+    network |= {"hosts_per_leaf": 2, "spines": 1}
+    plan = Plan.from_mapping(tables, node | {"cluster.network": network})
+    assert simulate(plan).step_time_s > 0
+
+
+def test_workers_on_different_devices_shard_states_among_their_own_replicas():
+    other = [{"nodes": [0], "device": "h100-sxm5-80gb"}]
+    keys = {"parallelism.zero": 1, "cluster.stragglers": other}
+    assert simulate(Plan.from_mapping(TABLES, keys)).job.plan.parallelism.shard == 2

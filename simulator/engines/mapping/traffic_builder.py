@@ -323,7 +323,9 @@ class TrafficBuilder:
         if key not in self.made:
             latency = self.hosts.fit(groups).transfer
             rounds = [_to_the_next(size, len(groups[0]), is_ring=is_ring)]
-            self.made[key] = self._carried(groups, rounds, latency)
+            self.made[key] = self._carried(
+                groups, rounds, latency, is_collective=is_ring
+            )
         return self.made[key]
 
     def _exchanged(

@@ -82,6 +82,18 @@ def host_faults(
     if not keys.spec.has_servers or not keys.dedicated_servers:
         return
     is_graph = network and network.topology != "switch" and cluster.nodes > 1
+    if (
+        not is_graph
+        and cluster.has_graph
+        and cluster.nodes > 1
+        and keys.spec.pushes_in_step
+    ):
+        problem = "with a graph inside the nodes, servers need hosts on a network graph"
+        remedy = 'name one with hosts to spare, such as topology = "leaf-spine"'
+        involved = ("cluster.node", "cluster.network.topology")
+        yield Fault(
+            "synchronization.dedicated_servers", problem, remedy, involves=involved
+        )
     if not is_graph or keys.bandwidth is not None:
         return
     if keys.spec.pushes_in_step and cluster.background:
