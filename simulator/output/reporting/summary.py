@@ -1,7 +1,5 @@
 """The top of the report: the job, the answer, and how far to trust it."""
 
-# ruff: noqa: PLC0415 - the memory remedy is imported only on OOM
-
 from __future__ import annotations
 
 from collections import defaultdict
@@ -38,6 +36,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
 )
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.memory.fit import peak_interval
+from rehearsal.simulator.prediction.memory.remedy import remedy
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, format_memory, format_quantity
 
@@ -178,8 +177,6 @@ def _remedy(result: Prediction) -> list[str]:
 
 def remedy_text(plan: Plan) -> str:
     """The cheapest change that avoids OOM."""
-    from rehearsal.simulator.prediction.memory.remedy import remedy
-
     found = remedy(plan)
     if found is None:
         return (

@@ -9,9 +9,11 @@ from typing_extensions import override
 
 from rehearsal.simulator.planning.node_devices import mean_peak
 from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
 from rehearsal.simulator.prediction.intervals.kinds import Kind
 from rehearsal.simulator.prediction.memory.fit import Fit, fit, peak_interval
 from rehearsal.simulator.prediction.memory.peak import Memory
+from rehearsal.simulator.prediction.memory.remedy import remedy
 from rehearsal.simulator.prediction.results.long_step import Rounds
 from rehearsal.simulator.prediction.results.messages import Messages, rounds_messages
 from rehearsal.simulator.prediction.results.metrics import Breakdown, LedgerRow
@@ -31,7 +33,6 @@ from rehearsal.topologies.units import (
 
 if TYPE_CHECKING:
     from rehearsal.simulator.engines.mapping.routing import RoutedWorkload
-    from rehearsal.simulator.prediction.budget.cost import RunCost
     from rehearsal.simulator.prediction.runs.record import RunRecord
     from rehearsal.topologies.graphs.arrays import Floats
 
@@ -129,8 +130,6 @@ class Prediction:
         """
         if self.plan.run is None:
             return None
-        from rehearsal.simulator.prediction.budget.cost import run_cost  # noqa: PLC0415 - only with a run
-
         return run_cost(self.plan, self.step_time_s)
 
     @property
@@ -223,8 +222,6 @@ class Prediction:
         """On OOM, the cheapest change that fits."""
         if self.status != "out_of_memory":
             return {}
-        from rehearsal.simulator.prediction.memory.remedy import remedy  # noqa: PLC0415 - only where it is asked
-
         nearest = remedy(self.memory_plan)
         if nearest is None:
             return {"remedy": None}
