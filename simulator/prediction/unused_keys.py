@@ -259,12 +259,13 @@ def _is_unused(
     A key that states the value that is derived anyway counts as used.
     """
     without = changed(None)
-    if without is None or not _are_same(own, without):
+    if without is None:
         return False
     if key.field is None:
-        return True
+        return _are_same(own, without)
     value = _value(own[0], key)
-    if value == _value(without[0], key):
+    # Values first: equal outcomes are only known after every figure is computed.
+    if value == _value(without[0], key) or not _are_same(own, without):
         return False
     if key.field.default not in {None, "auto"}:
         return True
