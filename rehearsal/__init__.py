@@ -1,12 +1,11 @@
-"""What a distributed training plan costs: predicted, explained, scaled and drawn.
+"""Predict the step time, memory and cost of distributed training jobs.
 
     from rehearsal import Plan, scale, simulate
 
     result = simulate(Plan.load("plans/gpt-175b-512gpu.toml"))
     scale(result.job.plan, {"cluster.nodes": [16, 32, 64]}).plot("curve.svg")
 
-The names below are looked up when they are first used, so that importing the package
-costs nothing: the command line does so before it knows what it is asked for.
+Public names are imported on first use, so `import rehearsal` itself is fast.
 """
 
 from importlib import import_module
@@ -50,7 +49,7 @@ else:
     }
 
     def __getattr__(name: str) -> object:
-        """Import a public name where it lives (PEP 562)."""
+        """Import a public name from its module (PEP 562)."""
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         value = getattr(import_module(_HOMES[name]), name)
@@ -58,7 +57,7 @@ else:
         return value
 
     def __dir__() -> list[str]:
-        """Names that completion offers: the public ones."""
+        """Include the lazily imported names in tab completion."""
         return sorted({*globals(), *__all__})
 
 

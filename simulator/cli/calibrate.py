@@ -22,7 +22,7 @@ from rehearsal.simulator.errors import MissingOptional
     type=click.Choice(["cpu", "cuda"]),
     default="cpu",
     show_default=True,
-    help="What to measure: one thread of this machine, or its first GPU.",
+    help="Device to benchmark: one CPU thread or the first GPU of this machine.",
 )
 @click.option(
     "--from-nccl-tests",
@@ -30,44 +30,53 @@ from rehearsal.simulator.errors import MissingOptional
     type=click.Path(path_type=Path),
     multiple=True,
     metavar="FILE",
-    help="Measure nothing, but fit links to a log of nccl-tests; may be repeated.",
+    help="Fit link bandwidth and latency to an nccl-tests log instead of benchmarking"
+    " this machine. Repeatable.",
 )
 @click.option(
     "--set",
     "changes",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Where such a log was written, as in cluster.network.link=infiniband-hdr.",
+    help="Describe the cluster that produced the nccl-tests log, e.g."
+    " cluster.network.link=infiniband-hdr.",
 )
 @click.option(
     "--out",
     type=FILE,
-    show_default="machine.toml, or links.toml from a log",
-    help="Profile to write; a plan names it in cluster.device, one of links in"
-    " cluster.profile.",
+    show_default="machine.toml, or links.toml with --from-nccl-tests",
+    help="Output file. Use a machine profile in a plan as cluster.device, and a link"
+    " profile as cluster.profile.",
 )
 @click.option(
+    "--dtype",
     "--format",
     "formats",
     multiple=True,
     default=("fp32",),
     show_default=True,
     type=click.Choice(["fp32", "tf32", "fp16", "bf16"]),
-    help="Number format to measure; may be repeated, most wanted first.",
+    help="Data type to benchmark. Repeatable; types are benchmarked in the order"
+    " given.",
 )
 @click.option(
     "--processes",
     type=click.IntRange(min=1),
     default=1,
     show_default=True,
-    help="So many measure at once, as ranks that compute on several cores do.",
+    help="Number of processes that benchmark concurrently, to include contention"
+    " between ranks that share a CPU.",
 )
-@click.option("--quick", is_flag=True, help="Fewer sizes: a minute, not many.")
+@click.option(
+    "--quick",
+    is_flag=True,
+    help="Benchmark fewer problem sizes (takes about a minute).",
+)
 @click.option(
     "--budget",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="Begin nothing more after so long; what is finished is written.",
+    help="Start no new benchmark after this time, and write the results so far.",
 )
 @debug_option
 def calibrate(
@@ -78,9 +87,10 @@ def calibrate(
     budget: float | None,
     **options: Any,
 ) -> None:
-    """Measure this machine's kernels and links, and write them as a profile.
+    """Benchmark this machine's kernels and links, and write a profile.
 
-    Progress goes to stderr. Ctrl-C keeps what is finished.
+    Progress is printed to stderr. Ctrl-C stops early and saves the completed
+    measurements.
     """
     if logs:
         fit = import_module("rehearsal.calibration.nccl_tests.links").command
@@ -91,10 +101,10 @@ def calibrate(
             fit(logs, out, changes)
         return
     if changes:
-        raise click.UsageError("--set goes with --from-nccl-tests")
+        raise click.UsageError("--set requires --from-nccl-tests")
     out = out or Path("machine.toml")
     if find_spec("torch") is None:
-        raise MissingOptional("torch, which computes,", "pip install torch")
+        raise MissingOptional("torch", "pip install torch")
     # By name: imports run one way, and calibration is the last.
     measure = import_module("rehearsal.calibration.machine.calibrate").calibrate
     limit = math.inf if budget is None else budget

@@ -22,16 +22,18 @@ if TYPE_CHECKING:
 
 # Written out, because what lists them is not loaded for `--help`.
 _KINDS = {
-    "models": "networks, for model.name",
-    "devices": "accelerators, for cluster.device",
-    "links": "links, for cluster.fabric and cluster.network.link",
-    "topologies": "graphs, for cluster.network.topology and cluster.node.topology",
-    "schemes": "who waits for whom, for synchronization.scheme",
-    "profiles": "measured constants, for cluster.profile",
-    "regions": "carbon of electricity, for run.region",
+    "models": "model presets, for model.name",
+    "devices": "GPUs and other accelerators, for cluster.device",
+    "links": "interconnects, for cluster.fabric and cluster.network.link",
+    "topologies": "topologies, for cluster.network.topology and cluster.node.topology",
+    "schemes": "data-parallel synchronization, for synchronization.scheme",
+    "profiles": "calibration profiles, for cluster.profile",
+    "regions": "grid carbon intensity, for run.region",
 }
 
-# Columns that are too wide for a terminal, or said by others.
+_COUNTS = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
+
+# Columns that are too wide for a terminal or redundant; --json has them.
 _LONG = frozenset({"source", "topology", "parameters", "bisection is"})
 
 
@@ -41,7 +43,7 @@ _LONG = frozenset({"source", "topology", "parameters", "bisection is"})
 @debug_option
 @click.pass_context
 def check(ctx: click.Context, plans: Sequence[str], changes: Sequence[str]) -> None:
-    """Check plans for faults, without predicting anything."""
+    """Check plans for errors without running a prediction."""
     faulty = 0
     for path in plans:
         try:
@@ -50,7 +52,7 @@ def check(ctx: click.Context, plans: Sequence[str], changes: Sequence[str]) -> N
             click.echo(str(error), err=True)
             faulty += 1
         else:
-            click.echo(f"{path}: no faults; {_in_short(plan)}")
+            click.echo(f"{path}: no errors; {_in_short(plan)}")
     if faulty:
         ctx.exit(PlanError.exit_code)
 
@@ -70,9 +72,13 @@ def _in_short(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
 
 
 @click.command()
-@click.option("--markdown", is_flag=True, help="Print a page of all keys instead.")
+@click.option(
+    "--markdown",
+    is_flag=True,
+    help="Print the reference of all plan keys as Markdown instead.",
+)
 def schema(markdown: bool) -> None:
-    """Print the JSON Schema of a plan, for editors."""
+    """Print the JSON Schema of plan files, for editor completion."""
     if markdown:
         from rehearsal.simulator.cli.key_reference import key_reference
 
@@ -89,7 +95,10 @@ def schema(markdown: bool) -> None:
 @click.argument("kind", type=click.Choice(tuple(_KINDS)), required=False)
 @json_option
 def list_(kind: str | None, as_json: bool) -> None:
-    """List what a plan may name; without a kind, the kinds."""
+    """List the built-in models, devices, links and other presets.
+
+    Without an argument, list the categories.
+    """
     from rehearsal.simulator.output.reporting.listing import rows_of, table
 
     rows = rows_of(kind) if kind else _kinds()
@@ -97,7 +106,15 @@ def list_(kind: str | None, as_json: bool) -> None:
     if as_json:
         print_json({"kind": kind, kind: rows})
     else:
-        click.echo(table(rows, without=_LONG))
+        shown = [_with_size(row) for row in rows] if kind == "models" else rows
+        click.echo(table(shown, without=_LONG))
+
+
+def _with_size(row: dict[str, Any]) -> dict[str, Any]:
+    """Add a model's parameter count, as in `8.03 B`, after its name."""
+    count = row["parameters"]
+    size, suffix = next((each for each in _COUNTS if count >= each[0]), _COUNTS[-1])
+    return {"name": row["name"], "params": f"{count / size:.3g} {suffix}", **row}
 
 
 def _kinds() -> list[dict[str, Any]]:

@@ -43,10 +43,10 @@ from rehearsal.simulator.version import VERSION
 )
 @click.version_option(VERSION, message="simulate %(version)s")
 def cli() -> None:
-    """Predict what a distributed training plan costs on a cluster.
+    """Predict the step time, memory and cost of a distributed training job.
 
-    `simulate PLAN.toml` predicts one plan; `simulate predict --help` lists its
-    options.
+    A plan is a TOML file that describes the model, the parallel layout and the cluster.
+    `simulate PLAN.toml` predicts one plan; `simulate predict --help` lists its options.
     """
 
 

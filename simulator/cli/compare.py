@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
-    help="Steps in a trace that marks none.",
+    help="Number of training steps in the trace, if it has no step markers.",
 )
 @debug_option
 @json_option
@@ -45,12 +45,13 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
     steps: int | None,
     as_json: bool,
 ) -> None:
-    """Say what differs between two plans, and what each difference moves.
+    """Compare two plans, or a plan with a profiler trace.
 
-    With one plan, --set makes the other; with two, it changes both.
+    For two plans, the change in step time and memory is attributed to each key that
+    differs. With one plan, --set defines the second; with two, --set applies to both.
 
-    A trace of PyTorch's profiler, or a Horovod Timeline, is laid beside the plan's
-    prediction.
+    For a PyTorch profiler trace or a Horovod Timeline, measured and predicted times are
+    shown side by side.
     """
     from rehearsal.simulator.process.progress import Heartbeat
 
@@ -66,9 +67,11 @@ def compare(  # noqa: PLR0913, PLR0917 - one parameter an option
             print_result(beside.text())
         return
     if steps:
-        raise click.UsageError("--steps goes with a trace")
+        raise click.UsageError("--steps requires a trace file")
     if second is None and not changes:
-        raise click.UsageError("one plan needs --set KEY=VALUE, or a second plan")
+        raise click.UsageError(
+            "nothing to compare: pass a second plan, a trace, or --set KEY=VALUE"
+        )
     before = load_training(first, changes if second else (), "compare")
     after = load_training(second or first, changes, "compare")
     from rehearsal.simulator.analyses.comparing import compare as compared

@@ -20,15 +20,17 @@ from rehearsal.simulator.cli.plans_and_results import print_result
     "changes",
     metavar="KEY=VALUE",
     multiple=True,
-    help="A key of the plan that the file does not say, as in cluster.nodes=4.",
+    help="Set a plan key that the file does not specify, e.g. cluster.nodes=4."
+    " Repeatable.",
 )
 @debug_option
 def import_(file: str, arguments: Sequence[str], changes: Sequence[str]) -> None:
-    """Print a plan that costs what the file of another library would.
+    """Convert a Megatron-LM, DeepSpeed or torchtitan config to a plan.
 
-    FILE is a shell script that starts Megatron-LM, a DeepSpeed JSON, or a TOML of
-    torchtitan. Nothing in it is executed; ARGUMENTS are those that the script would be
-    started with. Comments in the plan say what was assumed.
+    FILE is a Megatron-LM launch script, a DeepSpeed JSON config or a torchtitan TOML
+    config. It is parsed, never executed. ARGUMENTS are the script's positional
+    arguments. The plan is printed to stdout, with comments on every assumption and
+    ignored setting.
     """
     from rehearsal.simulator.errors import PlanError
     from rehearsal.simulator.interop.importing import import_plan

@@ -16,13 +16,15 @@ _DEFAULT = "gpt-175b-512gpu"  # the README's: its interval was measured, not ass
 
 @click.command()
 @click.argument("name", required=False)
-@click.option("--list", "is_list", is_flag=True, help="List the examples instead.")
+@click.option(
+    "--list", "is_list", is_flag=True, help="List the available examples and exit."
+)
 def init(name: str | None, is_list: bool) -> None:
-    """Write an example plan into this folder, to run and to change."""
+    """Write an example plan to the current directory."""
     examples = {path.stem: path for path in sorted(_PLANS.glob("*.toml"))}
     if is_list:
         if name:
-            raise click.UsageError("--list lists all examples, and takes no name")
+            raise click.UsageError("--list does not take an example name")
         click.echo(_titles(examples))
         return
     stem = _DEFAULT if name is None else name.removesuffix(".toml")
@@ -32,11 +34,12 @@ def init(name: str | None, is_list: bool) -> None:
         near = nearest(stem, examples)
         guess = f"did you mean '{near}'? " if near else ""
         raise click.UsageError(
-            f"there is no example '{name}'; {guess}`simulate init --list` has all"
+            f"unknown example '{name}'; {guess}`simulate init --list` lists the"
+            " examples"
         )
     plan = Path(f"{stem}.toml")
     if plan.exists() or plan.is_symlink():
-        raise click.UsageError(f"{plan} exists already, and stays as it is")
+        raise click.UsageError(f"{plan} already exists and was not overwritten")
     for file in _named_in(examples[stem]):
         _copy(file)
     _copy(examples[stem])
@@ -72,7 +75,13 @@ def _copy(source: Path) -> None:
     content = source.read_bytes()
     if target.is_file():
         if target.read_bytes() != content:
-            click.echo(f"kept {target}, which is another than the example's", err=True)
+            click.echo(
+                (
+                    f"kept the existing {target}, which differs from the example's"
+                    " version"
+                ),
+                err=True,
+            )
         return
     with announced(target):
         target.parent.mkdir(exist_ok=True)

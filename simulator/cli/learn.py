@@ -37,61 +37,64 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     "schemes",
     metavar="'NAME KEY=VALUE ...'",
     multiple=True,
-    help="Synchronise so, and not as the plan says: 'local-sgd period=16'; several"
-    " are compared.",
+    help="Override the plan's synchronization scheme, e.g. 'local-sgd period=16'."
+    " Repeat to compare schemes.",
 )
 @click.option(
     "--over",
     metavar="KEY=V1,V2,...",
     multiple=True,
-    help="Values to compare all of this at, such as links.",
+    help="Repeat the comparison for each value of a plan key, e.g."
+    " cluster.network.link.",
 )
 @click.option(
     "--problem",
     type=click.Choice(_PROBLEMS),
     default=_PROBLEMS[0],
     show_default=True,
-    help="What workers learn.",
+    help="Small proxy task that the simulated workers train on.",
 )
 @click.option(
     "--target",
     type=click.FloatRange(min=0, min_open=True),
-    help="Loss to wait for; left out, the problem's own.",
+    help="Target loss for the time-to-target columns. Each task has its own default.",
 )
 @click.option(
+    "--lr",
     "--rate",
     "rates",
     type=click.FloatRange(min=0, min_open=True),
     multiple=True,
-    help="Learning rate; of several, the best one counts for each plan.",
+    help="Learning rate. If repeated, each plan is reported at its best learning rate.",
 )
 @click.option(
     "--by-staleness",
     is_flag=True,
-    help="Let servers divide the rate by the staleness of each gradient.",
+    help="Divide the learning rate by each gradient's staleness (parameter-server"
+    " schemes).",
 )
 @click.option(
     "--outer-momentum",
     type=click.FloatRange(min=0, max=1, max_open=True),
     default=0.9,
     show_default=True,
-    help="Of DiLoCo's outer steps.",
+    help="Momentum of DiLoCo's outer optimizer.",
 )
 @click.option(
     "--batches",
     type=click.IntRange(min=1),
     default=300,
     show_default=True,
-    help="Global batches to train on.",
+    help="Number of global batches to train on.",
 )
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
     default=0,
     show_default=True,
-    help="Of all noise.",
+    help="Random seed.",
 )
-@click.option("--plot", type=FILE, help="Draw loss against time.")
+@click.option("--plot", type=FILE, help="Save a plot of loss against simulated time.")
 def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     plans: Sequence[str],
     changes: Sequence[str],
@@ -107,7 +110,11 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     seed: int,
     plot: Path | None,
 ) -> None:
-    """Let plans learn a small problem, and compare loss against simulated time."""
+    """Compare the convergence of synchronization schemes on a small task.
+
+    Simulated workers compute real gradients of the task, at the step and communication
+    times predicted for each plan. The result is loss against simulated time.
+    """
     values = ranges(over)
     loaded = [
         plan
@@ -152,8 +159,10 @@ def _variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
         try:
             name, *words = shlex.split(text)
         except ValueError:
-            example = "write --scheme 'local-sgd period=16'"
-            raise click.UsageError(f"--scheme {text!r} names none; {example}") from None
+            example = "use e.g. --scheme 'local-sgd period=16'"
+            raise click.UsageError(
+                f"--scheme {text!r} does not name a scheme; {example}"
+            ) from None
         keys = [parse_override(word, "--scheme") for word in words]
         section = {"scheme": name, **{each.key: each.value for each in keys}}
         try:

@@ -22,7 +22,9 @@ class _OutputFile(click.Path):
         path = Path(str(super().convert(value, param, ctx)))
         place = path if path.exists() else path.parent
         if not place.exists():
-            raise click.UsageError(f"cannot write {path}: there is no folder {place}")
+            raise click.UsageError(
+                f"cannot write {path}: directory {place} does not exist"
+            )
         if not os.access(place, os.W_OK):
             raise click.UsageError(f"cannot write {path}: permission denied")
         return path
@@ -45,17 +47,21 @@ def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
 
 # `program` looks for the word itself: an error can come before options are parsed.
 debug_option = click.option(
-    "--debug", is_flag=True, expose_value=False, help="Show tracebacks."
+    "--debug",
+    is_flag=True,
+    expose_value=False,
+    help="Print the Python traceback on errors.",
 )
 set_option = click.option(
     "--set",
     "changes",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Replace a value of the plan, as in parallelism.tensor=4; KEY= removes it.",
+    help="Override a plan key, e.g. parallelism.tensor=4. KEY= resets the key to its"
+    " default. Repeatable.",
 )
 json_option = click.option(
-    "--json", "as_json", is_flag=True, help="Print one JSON object."
+    "--json", "as_json", is_flag=True, help="Print the result as JSON."
 )
 
 engine_option = click.option(
@@ -63,16 +69,18 @@ engine_option = click.option(
     type=click.Choice(["analytical", "event"]),
     default="event",
     show_default=True,
-    help="What turns operations into times.",
+    help="Prediction engine: discrete-event simulation, or the faster analytical"
+    " model (which ignores link contention).",
 )
 
 on_option = click.option(
     "--on",
     metavar="ADDRESS",
-    help="Predict on a cluster: dask://host:port or ray://host:port.",
+    help="Distribute the work over a Dask or Ray cluster: dask://host:port or"
+    " ray://host:port.",
 )
 fresh_option = click.option(
-    "--fresh", is_flag=True, help="Predict again what earlier calls have found."
+    "--fresh", is_flag=True, help="Ignore cached predictions from earlier invocations."
 )
 
 

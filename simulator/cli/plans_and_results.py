@@ -55,8 +55,8 @@ def load_training(path: str, changes: Sequence[str], verb: str) -> Plan:
     loaded = load_any(path, changes)
     if not isinstance(loaded, Plan):
         name, _ = loaded.kind.required  # and the cluster
-        problem = "is of another kind of plan"
-        remedy = f"`simulate {verb}` takes plans of training"
+        problem = "this table does not belong to a training plan"
+        remedy = f"`simulate {verb}` only accepts training plans"
         fault = Fault(name, problem, remedy)
         raise PlanError(located([fault], read_text(path)), path)
     return loaded

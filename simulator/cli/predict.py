@@ -19,24 +19,54 @@ from rehearsal.simulator.cli.prediction import predict_plan
 @click.command(name=DEFAULT)
 @plan_options
 @json_option
-@click.option("--trace", type=FILE, help="Write a timeline for Perfetto.")
-@click.option("--plot", type=FILE, help="Draw where the step time goes.")
 @click.option(
-    "--html", type=FILE, help="Write a page that says all, and opens offline."
+    "--trace",
+    type=FILE,
+    help="Save the simulated timeline as a Chrome trace (opens in Perfetto).",
 )
-@click.option("--plot-network", type=FILE, help="Draw the network, links by load.")
-@click.option("--explain", is_flag=True, help="Add the critical path, priced.")
-@click.option("--sources", is_flag=True, help="Add where the numbers come from.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Of all noise.")
-@click.option("--replicas", type=click.IntRange(min=1), help="Repeat with new noise.")
+@click.option(
+    "--plot", type=FILE, help="Save a plot of the step time and memory breakdown."
+)
+@click.option(
+    "--html", type=FILE, help="Save the full report as a self-contained HTML page."
+)
+@click.option(
+    "--plot-network",
+    type=FILE,
+    help="Save a plot of the network topology with the load on each link.",
+)
+@click.option(
+    "--explain",
+    is_flag=True,
+    help="Also print the critical path and how each operation on it was estimated.",
+)
+@click.option(
+    "--sources",
+    is_flag=True,
+    help="Also print the sources of the hardware and calibration constants.",
+)
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed.")
+@click.option(
+    "--trials",
+    "--replicas",
+    "replicas",
+    type=click.IntRange(min=1),
+    help="Number of Monte Carlo trials, each with its own seed; reports the spread.",
+)
 @click.option(
     "--expand",
     is_flag=True,
-    help="On a graph, send every message of a collective by itself: a slow check.",
+    help="Simulate each point-to-point message of every collective on the network"
+    " topology (slow; for cross-checking).",
 )
-@click.option("--unfolded", is_flag=True, hidden=True, help="Simulate every rank.")
+@click.option(
+    "--unfolded",
+    is_flag=True,
+    hidden=True,
+    help="Simulate every rank instead of one per group of identical ranks.",
+)
 def predict(**options: Any) -> None:
-    """Predict one plan and print a report (what `simulate PLAN.toml` does)."""
+    """Predict one plan and print a report (the default command)."""
     outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
     check_outputs([options["plan"]], *outputs)
     predict_plan(**options)

@@ -55,7 +55,10 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         if trace or plot or html or explain or sources:
             from click import UsageError
 
-            problem = "such a plan has no timeline, and nothing to explain"
+            problem = (
+                "--trace, --plot, --html, --explain and --sources require a training"
+                " plan"
+            )
             raise UsageError(problem)
         _predict_other(loaded, plot_network, seed, as_json=as_json)
         return
@@ -168,7 +171,7 @@ def _predict_other(
     if plot_network:
         from click import UsageError
 
-        raise UsageError("a similarity search has no network to draw")
+        raise UsageError("--plot-network is not supported for similarity search plans")
     _print_search(plan, as_json=as_json)
 
 

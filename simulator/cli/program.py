@@ -74,7 +74,7 @@ def _explained(error: Exception, words: Sequence[str]) -> int:
         error.show()
         return error.exit_code
     if isinstance(error, OSError):
-        say(f"cannot write the result: {error.strerror}")
+        say(f"cannot write the output: {error.strerror}")
         return RehearsalError.exit_code
     command = " ".join(["simulate", *words])
     say(

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.errors import Fault
 
 _MOST = 10_000  # numbers of a range
-GRAMMAR = "4..64 doubles, 4..64:4 steps by 4"
+GRAMMAR = "4..64 means 4,8,16,32,64 and 4..64:4 means 4,8,12,...,64"
 
 
 def ranges(over: Sequence[str], *, together: bool = False) -> dict[Any, list[Any]]:
@@ -74,10 +74,12 @@ def _value_faults(keys: tuple[str, ...], values: str, given: str) -> Iterator[Fa
     for part in parts:
         count = part.count("+") + 1
         if len(keys) > 1 and count != len(keys):
-            problem = f"takes {len(keys)} values at a time, got '{part}'"
-            yield Fault(key, problem, "join them by +", given=given)
+            problem = f"needs {len(keys)} values per point, got '{part}'"
+            yield Fault(key, problem, "separate them with +", given=given)
         if len(keys) == 1 and _is_range(part) and numbers(part) is None:
-            yield Fault(key, f"'{part}' has no numbers", GRAMMAR, given=given)
+            yield Fault(
+                key, f"'{part}' is an empty or too long range", GRAMMAR, given=given
+            )
 
 
 def _values(text: str, count: int) -> Iterator[Any]:

@@ -42,34 +42,47 @@ def _run_options(function: _Function) -> _Function:
             type=click.FloatRange(min=1),
             default=60.0,
             show_default=True,
-            help="Seconds that a rank waits for another.",
+            help="Timeout in seconds for a rank that waits on another rank.",
         ),
         click.option(
             "--data",
             type=click.Path(path_type=Path),
-            help="Samples: a file of tokens (.npy, or raw words), or a folder with a "
-            "folder a class of images or .npy arrays. Left out, random numbers.",
+            help="Training data: a token file (.npy or raw binary), or a directory"
+            " with one subdirectory of images or .npy arrays per class. Default:"
+            " synthetic data.",
         ),
-        click.option("--seed", type=int, default=0, show_default=True),
-        click.option("--device", type=click.Choice(["cpu", "cuda"]), default="cpu"),
+        click.option(
+            "--seed", type=int, default=0, show_default=True, help="Random seed."
+        ),
+        click.option(
+            "--device",
+            type=click.Choice(["cpu", "cuda"]),
+            default="cpu",
+            show_default=True,
+            help="Device that the ranks compute on.",
+        ),
         click.option(
             "--compute",
             type=click.Choice(["real", "timed"]),
             default="real",
-            help="Run kernels, or wait as long as they should take.",
+            show_default=True,
+            help="`real` runs the kernels; `timed` sleeps for their predicted"
+            " duration.",
         ),
         click.option(
             "--network",
             type=click.Choice(["host", "emulated"]),
             default="host",
-            help="This machine's own, or one emulated from the plan's graph.",
+            show_default=True,
+            help="`host` uses this machine's network; `emulated` emulates the plan's"
+            " topology.",
         ),
         click.option(
             "--steps",
             type=click.IntRange(min=1),
             default=5,
             show_default=True,
-            help="Optimizer steps that are timed.",
+            help="Number of optimizer steps to time.",
         ),
     ):
         function = option(function)
@@ -82,13 +95,19 @@ def _run_options(function: _Function) -> _Function:
 @click.option(
     "--checkpoint",
     type=FILE,
-    help="Keep there what workers learn that exchange parameters.",
+    help="Save a checkpoint to FILE (local SGD, DiLoCo and other schemes that exchange"
+    " parameters).",
 )
 @click.option(
-    "--resume", type=click.Path(path_type=Path), help="Go on from what such a file has."
+    "--resume",
+    type=click.Path(path_type=Path),
+    help="Resume from a file saved with --checkpoint.",
 )
 def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> None:
-    """Run a plan for real: on torch.distributed, or a similarity search by Faiss."""
+    """Run a plan on this machine and measure it.
+
+    Training plans run on torch.distributed; similarity search plans run on Faiss.
+    """
     from rehearsal.simulator.prediction.similarity_search.plan import (
         SimilaritySearchPlan,
     )
@@ -116,7 +135,14 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
 @click.command()
 @click.argument("plans", metavar="PLAN.toml...", nargs=-1, required=True)
 @_run_options
-@click.option("--trace", type=FILE, help="Write both timelines for Perfetto.")
+@click.option(
+    "--trace",
+    type=FILE,
+    help=(
+        "Save the predicted and measured timelines as a Chrome trace (opens in"
+        " Perfetto)."
+    ),
+)
 def validate(
     plans: Sequence[str],
     changes: Sequence[str],
@@ -124,9 +150,12 @@ def validate(
     trace: Path | None,
     **options: Any,
 ) -> None:
-    """Predict plans and run them, side by side; exit 4 if they sent something else."""
+    """Run plans on this machine and compare them with their predictions.
+
+    Exits with code 4 if the communication that ran differs from the prediction.
+    """
     if trace and len(plans) > 1:
-        raise click.UsageError("--trace is of one plan; give one")
+        raise click.UsageError("--trace requires exactly one plan")
     check_outputs(plans, trace)
     loaded = _loaded(plans, changes)
     validation = import_module("rehearsal.calibration.torch_engine.validation")
@@ -149,7 +178,9 @@ def validate(
     if not found.is_ledger_equal:
         from rehearsal.simulator.errors import ExpectationFailed
 
-        raise ExpectationFailed("what was sent is not what was predicted")
+        raise ExpectationFailed(
+            "the communication that ran differs from the prediction"
+        )
 
 
 def _run_search(
@@ -180,5 +211,5 @@ def _of_training(path: str, plan: PlanFile) -> Plan:
     from rehearsal.simulator.planning.plan import Plan
 
     if not isinstance(plan, Plan):
-        raise click.UsageError(f"{path}: only plans of training are run so")
+        raise click.UsageError(f"{path}: this command only runs training plans")
     return plan

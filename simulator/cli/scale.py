@@ -47,12 +47,16 @@ if TYPE_CHECKING:
     metavar="KEY=V1,V2,...",
     multiple=True,
     required=True,
-    help=f"Values to try; {GRAMMAR}. Several --over are combined; keys joined by +"
-    " change together, as do their values: A+B=1+2,3+4.",
+    help=f"Values to sweep for a plan key; {GRAMMAR}. Repeat --over to sweep all"
+    " combinations. Join keys with + to vary them together: A+B=1+2,3+4.",
 )
-@click.option("--weak", is_flag=True, help="Let the batch grow with the devices.")
-@click.option("--csv", type=FILE, help="Write the table as CSV.")
-@click.option("--plot", type=FILE, help="Draw the curve.")
+@click.option(
+    "--weak",
+    is_flag=True,
+    help="Weak scaling: grow the global batch size with the number of GPUs.",
+)
+@click.option("--csv", type=FILE, help="Save the table as CSV.")
+@click.option("--plot", type=FILE, help="Save a plot of the scaling curves.")
 @on_option
 @fresh_option
 def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
@@ -67,9 +71,9 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
     on: str | None,
     fresh: bool,
 ) -> None:
-    """Predict plans over a range of values: the scaling curve, or a study of several.
+    """Sweep plan keys, such as the node count, and report scaling efficiency.
 
-    Several plans share one table, and a picture with a row of panels for each.
+    Several plans share one CSV table and one plot, which has a row of panels per plan.
     """
     values, loaded = (
         ranges(over, together=True),
@@ -111,4 +115,4 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
     if scaling.is_interrupted:
         raise KeyboardInterrupt
     if not any(point.is_feasible for point in points):
-        raise Infeasible("no point of the table can run")
+        raise Infeasible("no configuration in the sweep can run")

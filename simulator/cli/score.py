@@ -21,8 +21,10 @@ _PUBLISHED = Path(__file__).parents[2] / "calibration" / "published"
 @click.command()
 @click.argument("files", metavar="[FILE...]", nargs=-1, type=click.Path(path_type=Path))
 @json_option
-@click.option("--rows", is_flag=True, help="List every row, not only the summary.")
-@click.option("--markdown", is_flag=True, help="Print a page of tables instead.")
+@click.option(
+    "--rows", is_flag=True, help="Print every measured row, not only the summary."
+)
+@click.option("--markdown", is_flag=True, help="Print the results as Markdown tables.")
 @on_option
 @debug_option
 def score(
@@ -30,7 +32,11 @@ def score(
 ) -> None:
     """Compare predictions with published measurements.
 
-    Without FILE, with all that are shipped: minutes, on all cores.
+    FILE is a score file: a TOML table of measured runs. Without FILE, all bundled
+    tables are scored, which takes minutes on all CPU cores.
+
+    Error = predicted / measured - 1, so a positive error means that time is
+    overestimated.
     """
     report = _scored(files, rows) if files else _shipped_scored(rows, on)
     if as_json:
@@ -94,8 +100,11 @@ def _medians(report: Any) -> str:
             "",
             report.coverage_text(),
             "",
-            "Medians of |predicted / measured - 1| over rows outside the fit.",
-            f"`simulate score FILE` has more on a file of {_PUBLISHED}",
+            (
+                "median: median of |predicted / measured - 1| over rows not used for"
+                " fitting."
+            ),
+            f"For details, run `simulate score FILE` on a file in {_PUBLISHED}",
         ]
     )
 

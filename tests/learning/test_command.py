@@ -103,4 +103,5 @@ def test_a_run_of_too_many_gradients_is_refused_before_it_begins(command):
     options = ("--batches", "300000", "--problem", "quadratic")
     code, _, err = command("all-reduce", options=options)
     assert code == 2
-    assert "1,200,000 gradients of workers; take 262,144 or fewer" in err
+    assert "1,200,000 gradient computations, which exceeds the limit" in err
+    assert "use at most 262,144 batches" in err

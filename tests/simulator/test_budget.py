@@ -309,7 +309,7 @@ def test_comparing_and_searching_know_what_a_run_costs():
     assert found.costs
     assert found.costs[1].money == 2 * found.costs[0].money
     assert price.run.money == found.costs[0].money
-    assert "whole run" in found.text()
+    assert "run time" in found.text()
     kept = [key for key in KEYS.values() if key not in {"batch.micro", KEYS["data"]}]
     cheapest = search(base, "money", keep=kept)
     assert cheapest.ranked

@@ -108,7 +108,7 @@ def test_check_answers_every_file(simulate):
     bad = str(ROOT / "tests" / "malformed" / "negative.toml")
     code, out, err = simulate("check", GPT, bad, "no-such-plan.toml")
     assert code == 2
-    assert out == f"{GPT}: no faults; gpt3-175b on 512 x a100-sxm4-80gb\n"
+    assert out == f"{GPT}: no errors; gpt3-175b on 512 x a100-sxm4-80gb\n"
     assert f"2 problems in {bad}" in err
     assert "1 problem in no-such-plan.toml" in err
 
@@ -215,7 +215,7 @@ def test_an_interrupt_while_the_program_loads_is_no_traceback(capsys, monkeypatc
 def test_calibrate_refuses_a_place_that_is_not_there_before_it_measures(simulate):
     code, out, err = simulate("calibrate", "--out", "no-such-folder/machine.toml")
     assert (code, out) == (2, "")
-    assert "there is no folder no-such-folder" in err
+    assert "directory no-such-folder does not exist" in err
 
 
 def test_debug_shows_the_traceback(simulate, monkeypatch):
@@ -314,7 +314,7 @@ def test_a_file_that_cannot_be_written_is_exit_code_2(simulate, tmp_path):
     path = tmp_path / "no" / "trace.json"
     code, out, err = simulate(MLP, "--trace", str(path))
     assert (code, out) == (2, "")
-    assert f"cannot write {path}: there is no folder {path.parent}" in err
+    assert f"cannot write {path}: directory {path.parent} does not exist" in err
 
 
 def test_folding_never_changes_the_answer(simulate):

@@ -49,7 +49,7 @@ def test_a_file_that_is_there_stays_as_it_is(simulate, folder):
     mine.write_text("mine")
     code, out, err = simulate("init", "alexnet-k20")
     assert (code, out) == (2, "")
-    assert "alexnet-k20.toml exists already, and stays as it is" in err
+    assert "alexnet-k20.toml already exists and was not overwritten" in err
     assert [path.name for path in folder.iterdir()] == [mine.name]
     assert mine.read_text() == "mine"
 
@@ -59,7 +59,7 @@ def test_what_a_plan_names_is_not_written_over_either(simulate, folder):
     schema.write_text("{}")
     code, _, err = simulate("init", "alexnet-k20")
     assert code == 0
-    assert "kept plan.schema.json, which is another than the example's" in err
+    assert "kept the existing plan.schema.json, which differs from the example" in err
     assert schema.read_text() == "{}"
 
 
@@ -75,5 +75,5 @@ def test_all_examples_are_listed_with_their_titles(simulate):
 def test_a_name_that_is_none(simulate, folder):
     code, out, err = simulate("init", "gpt-smal")
     assert (code, out) == (2, "")
-    assert "there is no example 'gpt-smal'; did you mean 'gpt-small-2cpu'?" in err
+    assert "unknown example 'gpt-smal'; did you mean 'gpt-small-2cpu'?" in err
     assert not list(folder.iterdir())

@@ -150,7 +150,7 @@ def test_scale_takes_plans_of_training(capsys):
     with pytest.raises(SystemExit) as end:
         main(["scale", str(PATH), "--over", "cluster.nodes=1,2"])
     assert end.value.code
-    assert "`simulate scale` takes plans of training" in capsys.readouterr().err
+    assert "`simulate scale` only accepts training plans" in capsys.readouterr().err
 
 
 def test_a_protocol_that_does_not_serve_an_algorithm_is_a_fault():

@@ -88,7 +88,7 @@ def test_titles_and_written_defaults_are_no_differences():
 def test_what_does_not_fit_is_said():
     first = plan()
     found = compare(first, first.replace({"model.hidden": 32768, "model.layers": 8}))
-    assert "It does not fit after: a device has" in found.text()
+    assert "Out of memory after the change: GPU capacity is" in found.text()
 
 
 def test_the_command_compares_a_plan_with_its_changes(simulate):
@@ -100,7 +100,7 @@ def test_the_command_compares_a_plan_with_its_changes(simulate):
     assert simulate("compare", file, file)[0] == 0
     code, _, err = simulate("compare", file)
     assert code == 2
-    assert "needs --set KEY=VALUE" in err
+    assert "a trace, or --set KEY=VALUE" in err
 
 
 def test_notebooks_show_a_table_and_a_picture(tmp_path):

@@ -191,7 +191,7 @@ def test_a_scaling_plot_has_time_and_efficiency_against_devices(resnet, tmp_path
     figure = scaling.plot(tmp_path / "curve.svg")
     assert len(figure.axes) == 2
     words = words_of(tmp_path / "curve.svg")
-    for word in ("time of one step [ms]", "efficiency", "ideal", "devices"):
+    for word in ("step time [ms]", "efficiency", "ideal", "GPUs"):
         assert word in words
     assert scaling.answer.splitlines()[0][:40] in words
 
@@ -203,7 +203,7 @@ def test_the_point_where_it_stops_paying_is_marked(gpt, tmp_path):
     assert scaling.stop is not None
     scaling.plot(tmp_path / "curve.svg")
     place = f"{scaling.stop.before.devices:,}"
-    assert f"stops paying at {place}:" in words_of(tmp_path / "curve.svg")
+    assert f"beyond {place} GPUs" in words_of(tmp_path / "curve.svg")
 
 
 def test_where_devices_do_not_vary_there_is_one_bar_a_point(gpt, tmp_path):
@@ -225,4 +225,4 @@ def test_points_that_do_not_fit_are_told_apart(gpt, tmp_path, weak):
     scaling = scale(gpt, over, weak=weak)
     assert {p.status for p in scaling.points} == {"out_of_memory", "completed"}
     scaling.plot(tmp_path / "curve.svg")
-    assert "does not fit in memory" in words_of(tmp_path / "curve.svg")
+    assert "out of memory" in words_of(tmp_path / "curve.svg")

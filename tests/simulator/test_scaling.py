@@ -82,12 +82,12 @@ def test_varying_zero_leaves_out_what_says_nothing_there(gpt):
     assert [way.prefetch for way in ways] == [1, 1, 1, 2]
     assert [len(way.layers) for way in ways] == [1, 1, 1, 2]
     assert [way.layers[0].zero for way in ways] == [None, None, 2, 2]
-    said = "of the plan is left out, as far as it says nothing, where zero ="
+    said = "is ignored where it does not apply, at zero ="
     assert {
-        f"parallelism.shard {said} 0",
-        f"parallelism.prefetch {said} 0, 1, 2",
-        f"parallelism.reshard {said} 0, 1, 2",
-        f"parallelism.layers {said} 0, 1, 2",
+        f"the plan's parallelism.shard {said} 0",
+        f"the plan's parallelism.prefetch {said} 0, 1, 2",
+        f"the plan's parallelism.reshard {said} 0, 1, 2",
+        f"the plan's parallelism.layers {said} 0, 1, 2",
     } <= set(varied.notes)
 
 
@@ -151,14 +151,14 @@ def test_keys_are_combined_and_the_last_varies_fastest(gpt):
 def test_data_is_worked_out_again_where_it_was_not_given(gpt):
     scaling = scale(gpt, {NODES: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
-    assert "parallelism.data follows from the devices" in scaling.text()
+    assert "parallelism.data is derived from the GPU count" in scaling.text()
 
 
 def test_data_that_was_given_is_left_out_and_that_is_said(gpt):
     given = gpt.replace({"parallelism.data": 8})
     scaling = scale(given, {NODES: [16, 32]})
     assert [row["data"] for row in scaling.rows] == [2, 4]
-    assert "parallelism.data = 8 of the plan is left out" in scaling.text()
+    assert "parallelism.data = 8 is ignored" in scaling.text()
 
 
 def test_data_that_was_given_stays_where_devices_do_not_vary(gpt):
@@ -171,7 +171,7 @@ def test_data_that_was_given_stays_where_devices_do_not_vary(gpt):
 def test_data_that_varies_alone_says_what_to_vary(gpt):
     scaling = scale(gpt, {"parallelism.data": [4, 8]})
     assert [p.status for p in scaling.points] == ["invalid", "completed"]
-    assert "vary cluster.nodes" in scaling.text()
+    assert "sweep cluster.nodes" in " ".join(scaling.notes)
 
 
 def test_efficiency_is_relative_to_fewest_devices_on_the_same_link(resnet):
@@ -208,7 +208,9 @@ def test_a_batch_that_does_not_grow_in_whole_samples_is_a_reason(gpt):
     plan = gpt.replace({"batch.global": 48})  # on 512 devices
     (point,) = scale(plan, {NODES: [1]}, weak=True).points
     assert point.status == "invalid"
-    assert point.reason == "batch.global: 3/32 samples per device x 8 is not whole"
+    assert (
+        point.reason == "batch.global: 3/32 samples per GPU x 8 GPUs is not an integer"
+    )
 
 
 def test_what_does_not_fit_is_shown_but_is_no_reference(gpt):
@@ -230,7 +232,7 @@ def test_where_nothing_can_run_the_answer_says_so(gpt):
 @pytest.mark.parametrize(
     ("over", "answer"),
     [
-        ({}, "names no key"),
+        ({}, "has no key to sweep"),
         ({"cluster.nods": [1]}, "did you mean cluster.nodes?"),
         ({NODES: []}, "has no values"),
         ({NODES: "1,2"}, "takes a list of values, got '1,2'"),
@@ -244,7 +246,7 @@ def test_a_request_that_means_nothing_is_refused_as_a_whole(resnet, over, answer
 
 
 def test_weak_scaling_over_the_batch_is_refused(resnet):
-    with pytest.raises(PlanError, match=r"leave one of the two out"):
+    with pytest.raises(PlanError, match=r"turn off weak scaling"):
         scale(resnet, {"batch.global": [64, 128]}, weak=True)
 
 
@@ -268,8 +270,35 @@ def test_the_stop_is_the_last_point_before_the_first_step_that_does_not_pay():
     found = stop(points)
     assert (found.before.devices, found.after.devices) == (16, 32)
     said = answer(points)
-    assert said.startswith("It stops paying at 16 devices (nodes = 16)")
-    assert "It pays again from 32 devices" in said
+    assert said.startswith("Compute efficiency drops beyond 16 devices (nodes = 16)")
+    assert "32 devices are 1.32x as fast as 16" in said
+    assert "peaks at 64 devices with 2.53x that of 16 (63% scaling" in said
+
+
+def test_a_slowdown_is_not_called_a_recovery_until_it_is_made_up():
+    points = [made(8, 90.0), made(16, 10.0), made(32, 20.0), made(256, 144.0)]
+    assert "16 devices are 9.0x slower than 8." in answer(points)
+    assert "It takes 256 devices to beat 8 (5% scaling efficiency)" in answer(points)
+    assert "No larger size in the sweep is faster" in answer(points[:3])
+
+
+def test_keys_that_change_with_the_size_form_one_curve(resnet):
+    scaling = scale(resnet, {(NODES, "batch.global"): [(1, 256), (2, 512)]})
+    assert "Fastest" not in scaling.answer
+    small, large = (row["samples_per_s"] for row in scaling.rows)
+    assert scaling.rows[1]["efficiency"] == pytest.approx(large / small / 2)
+    assert "nodes = " in scaling.answer.splitlines()[0]
+
+
+def test_every_curve_of_a_plot_is_named(resnet):
+    links = ["ethernet-100", "infiniband-hdr"]
+    figure = scale(resnet, {NODES: [1, 2, 4], "cluster.network.link": links}).plot()
+    legend = figure.axes[1].get_legend()
+    names = [text.get_text() for text in legend.get_texts()]
+    assert names[:2] == [f"link = {link}" for link in links]
+    for handle in legend.legend_handles[:2]:
+        lines = [x for x in figure.axes[0].lines if x.get_color() == handle.get_color()]
+        assert [len(line.get_xdata()) for line in lines] == [3]
 
 
 def test_the_order_of_points_does_not_matter():
@@ -297,8 +326,8 @@ def test_the_reason_is_the_part_whose_cost_per_sample_grew_most():
     assert step.part == "bubble_s"
     assert (step.cost_before, step.cost_after) == pytest.approx((0.1, 0.7))
     assert step.share == pytest.approx(0.6)
-    assert "the pipeline bubble, which goes from 100 ms to 700 ms" in answer(points)
-    assert "60% of what is lost" in answer(points)
+    assert "the pipeline bubble, which grows from 100 ms to 700 ms" in answer(points)
+    assert "60% of the efficiency loss" in answer(points)
 
 
 def test_costs_per_sample_add_up_to_devices_over_rate(resnet):
@@ -310,8 +339,8 @@ def test_costs_per_sample_add_up_to_devices_over_rate(resnet):
 
 def test_perfect_scaling_pays_and_blames_nobody():
     said = answer([made(8, 100.0), made(16, 200.0)])
-    assert said.startswith("It pays up to the largest point, 16 devices")
-    assert "lost" not in said
+    assert said.startswith("Scales to the largest size, 16 devices")
+    assert "loss" not in said
 
 
 def test_at_one_size_the_answer_is_the_fastest_point(gpt):
@@ -320,7 +349,7 @@ def test_at_one_size_the_answer_is_the_fastest_point(gpt):
     )
     feasible = [p for p in scaling.points if p.is_feasible]
     best = max(feasible, key=lambda p: p.measures.samples_per_s)
-    assert scaling.answer.startswith("Fastest of those that can run: ")
+    assert scaling.answer.startswith("Fastest: ")
     assert described(best.settings) in scaling.answer.partition(";")[0]
     assert scaling.stop is None
 
@@ -360,7 +389,7 @@ def test_html_is_escaped_and_has_the_answer(resnet):
     html = scaling._repr_html_()
     assert "&lt;b&gt;bold" in html
     assert "<b>bold" not in html
-    assert "pays" in html or "Fastest" in html
+    assert "per doubling" in html or "Fastest" in html
 
 
 def test_repr_is_one_short_line(resnet):
@@ -403,13 +432,13 @@ def test_each_curve_has_an_answer(resnet):
     said = scale(resnet, {"cluster.network.link": LINKS, NODES: [1, 2, 4]}).answer
     starts = [line.partition(":")[0] for line in said.splitlines()]
     assert [f"link = {link}" in starts for link in LINKS] == [True, True]
-    assert starts[-1] == "Fastest of those that can run"
+    assert starts[-1] == "Fastest"
 
 
 def test_what_is_equal_is_no_winner(resnet):
     # Nodes of one device each have no fabric that could make a difference.
     said = scale(resnet, {"training.loss_copies": [1, 2]}).answer
-    assert "equal: loss_copies = 2" in said
+    assert "tied with: loss_copies = 2" in said
     assert "ahead" not in said
 
 
@@ -421,7 +450,7 @@ def test_keys_of_a_tuple_change_together(resnet):
         (LINKS[0], 1),
         (LINKS[1], 4),
     ]
-    with pytest.raises(PlanError, match="takes 2 values at a time"):
+    with pytest.raises(PlanError, match="needs 2 values per point"):
         scale(resnet, {together: [LINKS]} | {NODES: [1]} | {together: [(1,)]})
 
 
@@ -443,9 +472,9 @@ def test_values_on_the_command_line(text, found):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("batch.micro=9..4", "4..64 doubles"),
-        ("batch.micro=4..9:0", "has no numbers"),
-        ("batch.micro+batch.global=1,2", "takes 2 values at a time"),
+        ("batch.micro=9..4", "4..64 means"),
+        ("batch.micro=4..9:0", "empty or too long range"),
+        ("batch.micro+batch.global=1,2", "needs 2 values per point"),
         ("batch.micro+batch.micro=1+2", "is given twice"),
     ],
 )
@@ -497,12 +526,12 @@ def test_models_of_other_cost_are_not_compared(resnet):
     names = ["resnet50", "vgg16"]
     scaling = scale(resnet, {"model.name": names, NODES: [1, 2]})
     assert [row["speedup"] for row in scaling.rows][::2] == [1.0, 1.0]
-    assert "samples/s do not compare" in scaling.answer
+    assert "samples/s are not comparable" in scaling.answer
     assert scaling.stop is None
     at_one_size = scale(resnet, {"model.name": names})
     assert [row["speedup"] for row in at_one_size.rows] == [1.0, 1.0]
     best = max(at_one_size.points, key=lambda point: point.measures.mfu)
-    assert f"used best at name = {best.settings['model.name']}" in at_one_size.answer
+    assert f"highest at name = {best.settings['model.name']}" in at_one_size.answer
 
 
 def test_choices_that_cost_the_same_are_compared(resnet):

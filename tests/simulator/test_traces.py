@@ -123,10 +123,10 @@ def test_parts_of_both_add_up(tmp_path, simulate):
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        (b"", "is no trace"),
+        (b"", "is not a supported trace"),
         (b"{}", "no traceEvents"),
-        (b'{"traceEvents": [{"ph": "M"}]}', "was nothing profiled"),
-        (b"\x1f\x8bnot gzip", "is no trace"),
+        (b'{"traceEvents": [{"ph": "M"}]}', "was the profiler active"),
+        (b"\x1f\x8bnot gzip", "is not a supported trace"),
         (b"[" * 100_000, "trace"),
     ],
 )
@@ -141,7 +141,7 @@ def test_other_files_are_refused(tmp_path, text, problem):
 def test_the_unpacked_size_is_limited(tmp_path, monkeypatch, name):
     file = written(tmp_path / name, {"traceEvents": ON_GPU, "pad": " " * 2_000_000})
     monkeypatch.setenv("REHEARSAL_MAX_TRACE_SIZE", "1 MB")
-    with pytest.raises(PlanError, match="larger than 1 MB unpacked"):
+    with pytest.raises(PlanError, match="larger than 1 MB uncompressed"):
         read_trace(file)
     monkeypatch.setenv("REHEARSAL_MAX_TRACE_SIZE", "3 MB")
     assert read_trace(file).num_steps == 2
@@ -151,7 +151,7 @@ def test_unpacking_stops_at_the_default_limit(tmp_path):
     """The damaged end of the file is never reached."""
     file = tmp_path / "a.json.gz"
     file.write_bytes(gzip.compress(b" " * 2**20) * 260 + b"damaged")
-    with pytest.raises(PlanError, match="larger than 256 MiB unpacked"):
+    with pytest.raises(PlanError, match="larger than 256 MiB uncompressed"):
         read_trace(file)
 
 
@@ -165,7 +165,7 @@ def test_a_time_that_is_not_finite_is_named(tmp_path, key, value):
 
 def test_a_step_without_duration_is_refused(tmp_path):
     events = [event("cpu_op", "aten::mm", 10, 0)]
-    with pytest.raises(PlanError, match="no positive, finite duration"):
+    with pytest.raises(PlanError, match="not a positive, finite number"):
         read_trace(written(tmp_path / "a.json", events))
 
 

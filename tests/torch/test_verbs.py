@@ -77,7 +77,7 @@ def test_unequal_ledgers_end_with_exit_code_4(capsys, plan_file, monkeypatch):
     assert code == 4
     assert "UNEQUAL" in out
     assert "predicted 1 of 680 B, sent 1 of 11944 B" in out
-    assert "what was sent is not what was predicted" in err
+    assert "the communication that ran differs from the prediction" in err
 
 
 def test_what_cannot_be_run_is_a_fault_of_the_plan(capsys, plan_file):

@@ -28,15 +28,15 @@ _OF_STEPS = len(fields(Outcome))
 
 
 def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
-    """What each difference between two plans does to time and memory.
+    """Attribute the change in step time and memory to the keys that differ.
 
-    Keys that make a valid plan only together count as one difference. Parts of all
-    differences add up to the whole change.
+    Keys that only form a valid plan when changed together count as one difference. The
+    contributions sum to the total change.
 
     Args:
-        first: what is changed.
-        second: what it becomes.
-        engine: as for `simulate`.
+        first: the baseline plan.
+        second: the changed plan.
+        engine: `event` or `analytical`, as in `simulate`.
 
     Raises:
         Infeasible: one of the plans cannot run.

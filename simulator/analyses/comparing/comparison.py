@@ -86,14 +86,15 @@ class Difference:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Comparison(Tabular):
-    """Two plans compared.
+    """Result of `compare`: how each differing key changes step time and memory.
 
     Fields:
-        first, second: the plans.
-        engine: which engine predicted.
-        before, after: what they cost.
-        differences: whose parts add up to the change.
-        num_orders: over which parts are means [1].
+        first, second: the two plans.
+        engine: the prediction engine that was used.
+        before, after: step time and memory of each plan, with their breakdowns.
+        differences: the contribution of each key; they sum to the total change.
+        num_orders: number of orders of the changes that contributions are averaged
+            over.
     """
 
     first: Plan
@@ -106,10 +107,10 @@ class Comparison(Tabular):
 
     @property
     def costs(self) -> tuple[RunCost, RunCost] | None:
-        """What the whole runs take; None where a plan does not say how long it is.
+        """Time, cost and energy of both training runs; None without a run length.
 
         Raises:
-            Infeasible: a run never ends.
+            Infeasible: failures are too frequent for a run to finish.
         """
         if self.first.run is None or self.second.run is None:
             return None
@@ -117,13 +118,13 @@ class Comparison(Tabular):
         return before, run_cost(self.second, self.after.step_time_s)
 
     def text(self) -> str:
-        """Both plans, and a table of what each difference moved."""
+        """Return the table that `simulate compare` prints."""
         return text_report(self)
 
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
-        """One flat row a difference, in SI base units."""
+        """One dictionary per differing key, in SI base units."""
         return [
             {
                 "keys": ", ".join(each.values),
@@ -134,10 +135,10 @@ class Comparison(Tabular):
         ]
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """What each difference moved as a figure, written to `path` if given.
+        """Plot each key's change in step time, and save it to `path` if given.
 
         Raises:
-            UnknownFormat: the suffix of `path` is none that is written.
+            UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.comparing.drawing import draw_comparison  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - same
@@ -145,7 +146,7 @@ class Comparison(Tabular):
         return finished(lambda: draw_comparison(self), path)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the result as JSON-serializable data, in SI base units."""
         costs = self.costs
         return {
             "schema_version": SCHEMA_VERSION,

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     )
 
 _LABEL = 38  # columns
-_SHORT = {"exposed_communication_s": "messages", "bubble_s": "bubble"}
+_SHORT = {"exposed_communication_s": "comm", "bubble_s": "bubble"}
 _SHORT |= {"synchronization_s": "waiting", "host_s": "host"}
 
 
@@ -47,7 +47,7 @@ def _lines(rows: list[list[str]]) -> list[str]:
 
 def html_report(comparison: Comparison) -> str:
     """The same for a notebook."""
-    return html_page("What moved", _rows(comparison), [_said(comparison)])
+    return html_page("Effect of each change", _rows(comparison), [_said(comparison)])
 
 
 def _rows(comparison: Comparison) -> list[list[str]]:
@@ -56,7 +56,7 @@ def _rows(comparison: Comparison) -> list[list[str]]:
     changes = _of_steps_alone(comparison)
     if not changes:
         return []
-    rows = [["", "step", "mostly", "memory", "mostly"]]
+    rows = [["", "step", "mainly", "memory", "mainly"]]
     rows.append(["before", *_amounts(before)])
     for each in sorted(changes, key=lambda each: -abs(each.moved.step_time_s)):
         rows += _named(each, _moved(each.moved))
@@ -71,7 +71,7 @@ def _of_steps_alone(comparison: Comparison) -> list[Difference]:
 
 def _named(difference: Difference, cells: list[str]) -> list[list[str]]:
     """Cells behind the first of the keys that change together, and the others."""
-    first, *others = (_change(key, pair) for key, pair in difference.values.items())
+    first, *others = (change_text(key, pair) for key, pair in difference.values.items())
     return [
         [first, *cells],
         *([f"  and {each}", *[""] * len(cells)] for each in others),
@@ -91,7 +91,7 @@ def _run_rows(comparison: Comparison) -> list[list[str]]:
         ]
         for cost in comparison.costs
     )
-    rows = [["", "whole run", "money", "energy"], ["before", *before]]
+    rows = [["", "run time", "cost", "energy"], ["before", *before]]
     for run, each in sorted(changes, key=lambda pair: -abs(pair[0].money)):
         cells = [
             _signed(run.time_s, format_duration(abs(run.time_s))),
@@ -113,7 +113,7 @@ def _said(comparison: Comparison) -> str:
     """How much time the change costs or saves, and what does not fit."""
     before, after = comparison.before, comparison.after
     if not _of_steps_alone(comparison):
-        return "The plans do not differ in anything that a step depends on."
+        return "The plans do not differ in any key that affects the training step."
     ratio = after.step_time_s / before.step_time_s - 1
     said = f"A step takes {abs(ratio):.1%} {'more' if ratio > 0 else 'less'} time."
     for name, plan, outcome in (
@@ -122,9 +122,15 @@ def _said(comparison: Comparison) -> str:
     ):
         capacity = _capacity(plan)
         if outcome.memory_peak_bytes > capacity:
-            said += f" It does not fit {name}: a device has {format_memory(capacity)}."
+            said += (
+                f" Out of memory {name} the change: GPU capacity is "
+                f"{format_memory(capacity)}."
+            )
     if len(comparison.differences) > MOST_EXACT:
-        said += f" Parts are means over {comparison.num_orders} of all orders."
+        said += (
+            f" Each key's contribution is averaged over {comparison.num_orders}"
+            " sampled orders of applying the changes."
+        )
     return said
 
 
@@ -157,8 +163,11 @@ def _largest(moved: Outcome, names: Sequence[str]) -> str:
     return _SHORT.get(name, PART_NAMES.get(name, name))
 
 
-def _change(key: str, pair: tuple[Any, Any]) -> str:
-    """`tensor 8 -> 4`, as far as there is room."""
-    before, after = ("left out" if value is None else shown(value) for value in pair)
-    text = f"{key.rpartition('.')[2]} {before} -> {after}"
-    return shorten(text, _LABEL, placeholder=" ...")
+def change_text(key: str, pair: tuple[Any, Any], width: int = _LABEL) -> str:
+    """Return `tensor 8 -> 4`; without the old value if `width` is too small."""
+    before, after = ("default" if value is None else shown(value) for value in pair)
+    name = key.rpartition(".")[2]
+    text = f"{name} {before} -> {after}"
+    if len(text) > width:
+        text = f"{name} -> {after}"
+    return shorten(text, width, placeholder=" ...")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _NOTHING = "–"
 _HEADINGS = (
-    *("plan", "scheme", "workers", "rate", "loss", "time to target"),
+    *("plan", "scheme", "workers", "lr", "loss", "time to target"),
     *("updates/s", "updates to target", "samples to target"),
 )
 
@@ -76,12 +76,12 @@ class Learnt:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Learning:
-    """Plans that have learnt the same problem.
+    """Result of `learn`: one loss curve per plan on the same task.
 
     Fields:
-        problem: its name.
-        target: loss that is waited for [1].
-        plans: in the order asked for.
+        problem: name of the task.
+        target: the target loss.
+        plans: the result of each plan, in the order given.
     """
 
     problem: str
@@ -90,9 +90,9 @@ class Learning:
 
     @property
     def panels(self) -> dict[str, dict[str, Learnt]]:
-        """Plans by the values that they are compared at, and by name.
+        """Results grouped by the swept values, then by plan title or scheme name.
 
-        A name is a title or scheme, numbered where two are alike.
+        Duplicate names are numbered.
         """
         found: dict[str, dict[str, Learnt]] = {}
         for each in self.plans:
@@ -104,7 +104,7 @@ class Learning:
         return found
 
     def text(self) -> str:
-        """A heading, and a row for each plan."""
+        """Return the table that `simulate learn` prints."""
         rows: list[tuple[str, ...]] = [("", *_HEADINGS)]
         for values, panel in self.panels.items():
             rows += [(values, *self._row(name, each)) for name, each in panel.items()]
@@ -143,7 +143,7 @@ class Learning:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the result as JSON-serializable data, in SI base units."""
         return {
             "schema_version": SCHEMA_VERSION,
             "problem": self.problem,
@@ -152,10 +152,10 @@ class Learning:
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Loss against time as a matplotlib figure, written to `path` if given.
+        """Plot loss against simulated time, and save the figure to `path` if given.
 
         Raises:
-            UnknownFormat: the suffix of `path` is none that is written.
+            UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.learning.drawing import draw_learning  # noqa: PLC0415 - matplotlib is heavy
         from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - same

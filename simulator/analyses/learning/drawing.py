@@ -42,7 +42,7 @@ def draw_learning(comparison: Learning) -> Figure:
     """A panel for each value that plans are compared at, and a line for each plan."""
     panels = comparison.panels
     figure = Figure(
-        figsize=(2.5 + 5 * len(panels), 4.4 + 0.2 * (len(panels) > 1)),
+        figsize=(2.5 + 5 * len(panels), 4.8),
         layout="constrained",
     )
     drawn = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
@@ -50,11 +50,9 @@ def draw_learning(comparison: Learning) -> Figure:
         _draw_panel(axes, panel, comparison.target)
         axes.set_title(values)
     drawn[0].set_ylabel("loss")
-    if len(panels) == 1:
-        drawn[0].legend(loc="best")
-    else:
-        handles, labels = drawn[0].get_legend_handles_labels()
-        figure.legend(handles, labels, loc="outside lower center", ncols=3)
+    handles, labels = drawn[0].get_legend_handles_labels()
+    columns = 2 if len(panels) == 1 else 3
+    figure.legend(handles, labels, loc="outside lower center", ncols=columns)
     figure.suptitle(
         f"{comparison.problem}: loss against simulated time",
         x=0.008, ha="left", fontsize=12, fontweight="bold", color=INK,
@@ -87,7 +85,8 @@ def _draw_panel(axes: Axes, panel: Mapping[str, Learnt], target: float) -> None:
                 fontsize=8, color=colour,
             )  # fmt: skip
             lost += 1
-    axes.axhline(target, color=FAINT, linestyle=(0, (4, 3)), linewidth=1)
+    label = f"target loss {target:g} (dots: first reached)"
+    axes.axhline(target, color=FAINT, linestyle=(0, (4, 3)), linewidth=1, label=label)
     axes.set_xscale("log")
     axes.set_yscale("log")
     for axis, text in ((axes.xaxis, _time), (axes.yaxis, "{:g}".format)):

@@ -43,31 +43,33 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
     batch: int | None = None,
     seed: int = 0,
 ) -> Learning:
-    """Loss against simulated time of plans whose workers learn the same problem.
+    """Train a small task under each plan, and return loss against simulated time.
 
-    Workers take the times of the plan's own network, and compute the gradients of a
-    small problem with the parameters that they have at these times.
+    Step and communication times come from the plan's model and cluster. Gradients are
+    real: each worker computes them on the small task, with the possibly stale
+    parameters that it holds at that simulated time.
 
     Args:
-        plans: to compare; or files that say so.
-        over: dotted keys, and values at which all plans are compared.
-        problem: by name, or one of your own; see `calibration.modules.problem`.
-        target: loss that is waited for; the problem's own if left out [1].
-        rates: of learning, of which the best counts for each plan; some around the
-            problem's own if left out.
-        others: what schemes have beside a rate.
-        batches: global batches that each plan trains on [1].
-        batch: samples of the problem in a global batch; as many as the plan's, at most
-            all, if left out [1].
-        seed: of all that is random.
+        plans: the plans to compare, or paths to plan files.
+        over: maps dotted keys to values; the comparison is repeated for each.
+        problem: `digits`, `quadratic`, `logistic`, `completion` or a custom `Problem`
+            (see `calibration.modules.problem`).
+        target: target loss. Default: the problem's target.
+        rates: learning rates to try; each plan is reported at its best one. Default: a
+            range around the problem's default.
+        others: scheme-specific hyperparameters, such as DiLoCo's outer momentum.
+        batches: number of global batches to train on.
+        batch: samples per global batch. Default: the plan's global batch size, at most
+            the size of the dataset.
+        seed: random seed.
 
     Raises:
-        PlanError: a plan has something that is not covered.
-        ValueError: there is no such problem.
+        PlanError: a plan uses an unsupported optimizer or gradient compression.
+        ValueError: the problem name is unknown.
     """
     if isinstance(problem, str) and problem not in PROBLEMS:
         raise ValueError(
-            f"unknown problem '{problem}'; there are {', '.join(PROBLEMS)}"
+            f"unknown problem '{problem}'; available: {', '.join(PROBLEMS)}"
         )
     if isinstance(plans, Plan | str | os.PathLike):
         plans = [plans]
@@ -144,8 +146,11 @@ def recorded(plan: Plan, batches: int, seed: int) -> Setting:
     setting = setting_of(plan, engine="event", seed=seed, profile=None)
     steps = batches * setting.steps_per_batch
     if steps > MAX_GRADIENTS:
-        problem = f"{batches:,} batches are {steps:,} gradients of workers"
-        remedy = f"take {MAX_GRADIENTS // setting.steps_per_batch:,} or fewer"
+        problem = (
+            f"{batches:,} batches need {steps:,} gradient computations, which exceeds"
+            " the limit"
+        )
+        remedy = f"use at most {MAX_GRADIENTS // setting.steps_per_batch:,} batches"
         raise PlanError([Fault("batches", problem, remedy)])
     setting = replace(setting, history=History(setting.workers.count, steps))
     SCHEMES[setting.keys.scheme](setting).simulate()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from typing_extensions import override
 
-from rehearsal.simulator.analyses.scaling.answer import answers
+from rehearsal.simulator.analyses.scaling.answer import answers, labelled_curves
 from rehearsal.simulator.analyses.scaling.stopping import Step, stop
 from rehearsal.simulator.analyses.scaling.table import html_table, text_report
 from rehearsal.simulator.output.reporting.frames import Tabular
@@ -31,22 +31,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class Scaling(Tabular):
-    """Predictions of a plan over ranges of some keys.
+    """Result of `scale`: one prediction per combination of the swept values.
 
-    Speed-up is samples per second over those of a reference, and efficiency is speed-up
-    over the ratio of devices. Where the number of devices varies, the reference of a
-    point is that of fewest devices with the same values of all other keys; else it is
-    the first point that can run. Points of models that need other FLOP for a sample are
-    never compared.
+    Speedup is throughput relative to a baseline point, and efficiency is speedup
+    divided by the ratio of GPU counts. If the GPU count varies, a point's baseline has
+    the fewest GPUs and the same values for all other keys. Otherwise the baseline is
+    the first point that can run. Models with different FLOPs per sample are never
+    compared.
 
     Fields:
-        plan: where the other values come from.
-        keys: dotted keys that vary, the last one fastest.
-        engine: which engine predicted.
-        is_weak: whether the batch grew with the devices.
-        notes: what else was changed, in words.
-        points: in the order asked for.
-        is_interrupted: whether points are missing because somebody stopped it.
+        plan: the base plan.
+        keys: the swept keys; the last one varies fastest.
+        engine: the prediction engine that was used.
+        is_weak: whether the global batch size grew with the GPU count.
+        notes: descriptions of other keys that the sweep adjusted.
+        points: the predictions, in sweep order.
+        is_interrupted: whether Ctrl-C ended the sweep early.
     """
 
     plan: Plan
@@ -59,30 +59,30 @@ class Scaling(Tabular):
 
     @property
     def title(self) -> str:
-        """What reports and plots are headed with."""
+        """Heading of the report and the plot."""
         kind = "weak scaling" if self.is_weak else "scaling"
         name = self.plan.title or self.plan.build_model().name
         return f"{name}: {kind} over {', '.join(self.keys)}"
 
     @property
     def reference(self) -> Measures | None:
-        """The first point that can run; one that fits in memory, if one does."""
+        """Metrics of the first point that fits in memory, else of the first point."""
         return _first(self.points)
 
     @property
     def stop(self) -> Step | None:
-        """The first step that does not pay, as `scaling/stopping.py` has it."""
+        """The first size increase below 1.5x speedup per doubling, or None."""
         return stop(self.points)
 
     @property
     def answer(self) -> str:
-        """The point where each curve stops paying and why, in words."""
+        """The conclusion as text: how far each curve scales, and its bottleneck."""
         return answers(self.points, is_interrupted=self.is_interrupted)
 
     @property
     @override
     def rows(self) -> list[dict[str, Any]]:
-        """One flat row a point, in SI base units; None where nothing was predicted."""
+        """One dictionary per point, in SI base units; None for missing predictions."""
         return [self._row(point) for point in self.points]
 
     def _row(self, point: Point) -> dict[str, Any]:
@@ -112,7 +112,7 @@ class Scaling(Tabular):
         }
 
     def relative(self, point: Point) -> tuple[Ratio | None, Ratio | None]:
-        """Speed-up and efficiency of a point; None where there are none."""
+        """Return a point's speedup and efficiency, or None if it has no baseline."""
         measures, base = point.measures, self._base(point)
         if measures is None or base is None:
             return None, None
@@ -125,23 +125,24 @@ class Scaling(Tabular):
         alike = [p for p in self.points if measures and _is_like(p, measures)]
         if len({p.measures.devices for p in self.points if p.measures}) == 1:
             return _first(alike)
-        alike = [p for p in alike if _others(p) == _others(point)]
+        if len(labelled_curves(self.points)) > 1:
+            alike = [p for p in alike if _others(p) == _others(point)]
         return _first(sorted(alike, key=lambda one: one.devices or 0))
 
     def text(self) -> str:
-        """Heading, notes, table and answer, at most 80 columns wide.
+        """Return the report that `simulate scale` prints, at most 80 columns wide.
 
-        Columns that do not fit are in `rows`. Of as many devices, the fastest come
-        first.
+        Columns that do not fit are omitted; `rows` has all of them. Points are sorted
+        by GPU count, then by throughput.
         """
         return text_report(self)
 
     def to_csv(self) -> str:
-        """Rows under their names; empty where nothing was predicted."""
+        """Return `rows` as CSV with a header line."""
         return csv_text(self.rows)
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the result as JSON-serializable data, in SI base units."""
         return {
             "schema_version": SCHEMA_VERSION,
             "title": self.title,
@@ -178,10 +179,10 @@ class Scaling(Tabular):
         }
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
-        """Curve as a matplotlib figure, written to `path` if given.
+        """Plot the scaling curves, and save the figure to `path` if given.
 
         Raises:
-            UnknownFormat: the suffix of `path` is none that is written.
+            UnknownFormat: the file extension of `path` is not supported.
         """
         from rehearsal.simulator.analyses.scaling.drawing import draw  # noqa: PLC0415 - same
         from rehearsal.simulator.output.plot.style import finished  # noqa: PLC0415 - matplotlib is heavy

@@ -14,6 +14,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, NullFormatter, NullLocator
 
+from rehearsal.simulator.analyses.scaling.answer import noun_of
 from rehearsal.simulator.analyses.scaling.curve import Scaling, name_of
 from rehearsal.simulator.output.plot.style import FAINT, INK
 from rehearsal.simulator.prediction.sweeping.points import short_names
@@ -39,6 +40,7 @@ def draw(study: Study) -> Figure:
     scalings = [scaling for scaling in study.scalings if scaling.points]
     keys = scalings[0].keys if scalings else ()
     free = [key for key in keys if key not in _SIZES]
+    noun = noun_of([point for scaling in scalings for point in scaling.points])
     cut = len(free) - (len(free) > 1)
     lines, columns = _choices(scalings, free[:cut]), _choices(scalings, free[cut:])
     figure = Figure(
@@ -56,10 +58,10 @@ def draw(study: Study) -> Figure:
                 axes.set_title(_titled(chosen))
         panels[row][0].set_ylabel(_short(name_of(scaling.plan)))
     for axes in panels[-1]:
-        axes.set_xlabel("devices")
+        axes.set_xlabel(f"{noun}s")
     kind = "weak scaling" if any(s.is_weak for s in scalings) else "scaling"
     width = figure.get_figwidth()
-    text = f"Efficiency, {kind}: samples/s per device, relative to the first point"
+    text = f"Efficiency ({kind}): samples/s per {noun}, relative to the smallest size"
     figure.suptitle(
         fill(text, int(_LETTERS * width)),
         x=0.008, ha="left", fontsize=12, fontweight="bold", color=INK,

@@ -41,29 +41,27 @@ def scale(  # noqa: PLR0913 - a plan, what varies, and four options
     fresh: bool = False,
     keep: Callable[[Scaling], None] | None = None,
 ) -> Scaling:
-    """Predictions of `plan` at every combination of the values in `over`.
+    """Predict `plan` for every combination of the values in `over`.
 
-    Strong scaling keeps the global batch; `weak` keeps the plan's samples per device,
-    so that the batch grows with the cluster. Where the number of replicas has to
-    follow the keys that vary, a `parallelism.data` in the plan is left out, and where
-    `parallelism.zero` varies, what says nothing at a value of it. A point
-    that makes no valid plan stays in the table, with the reason. An interruption from
-    the keyboard ends the sweep and keeps what is finished; `is_interrupted` says so.
+    By default the global batch size is fixed (strong scaling). The plan's
+    `parallelism.data` is ignored if the swept keys determine it, and ZeRO options are
+    ignored at stages where they do not apply. An invalid combination stays in the table
+    with its error. Ctrl-C returns the completed points and sets `is_interrupted`.
 
     Args:
-        plan: where the other values come from.
-        over: dotted keys and the values to try; the last key varies fastest. Keys of a
-            tuple change together, and so each of their values is a tuple as well.
-        engine: as for `simulate`.
-        weak: let the batch grow with the devices.
-        on: a cluster that predicts, `dask://host:port` or `ray://host:port`; all cores
-            of this machine if left out.
-        fresh: predict again what an earlier sweep of the same plan has found.
-        keep: is given what is finished after each point.
+        plan: the base plan.
+        over: maps dotted keys to the values to sweep; the last key varies fastest. A
+            tuple of keys varies together and takes tuples of values.
+        engine: `event` or `analytical`, as in `simulate`.
+        weak: keep the batch size per GPU constant (weak scaling).
+        on: `dask://host:port` or `ray://host:port` to distribute the sweep. Default:
+            all local CPU cores.
+        fresh: ignore cached predictions from earlier sweeps.
+        keep: callback that receives the partial result after each point.
 
     Raises:
-        PlanError: a key that a plan does not have, or one without values.
-        NoCluster: nobody answers at `on`.
+        PlanError: a key is unknown or has no values.
+        NoCluster: the cluster at `on` cannot be reached.
 
     >>> scale(plan, {"cluster.nodes": [8, 16, 32]})  # doctest: +SKIP
     """
@@ -132,7 +130,9 @@ def _keys(group: str | Iterable[str]) -> tuple[str, ...]:
 def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
     """Faults in the request as a whole."""
     if not over:
-        yield Fault("over", "names no key", 'write {"cluster.nodes": [8, 16]}')
+        yield Fault(
+            "over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}'
+        )
     named = [key for each in over for key in _keys(each)]
     for key in dict.fromkeys(named):
         if key not in plan_keys():
@@ -149,11 +149,15 @@ def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
             not isinstance(each, list | tuple) or len(each) != len(together)
             for each in values
         ):
-            problem = f"takes {len(together)} values at a time, got {values!r}"
+            problem = f"needs {len(together)} values per point, got {values!r}"
             yield Fault(key, problem)
     if weak and _BATCH in named:
-        problem = "weak scaling works the batch out itself"
-        yield Fault(_BATCH, problem, "leave one of the two out")
+        problem = (
+            "cannot be swept with weak scaling, which derives it from the GPU count"
+        )
+        yield Fault(
+            _BATCH, problem, "remove this key from the sweep, or turn off weak scaling"
+        )
 
 
 def _adjustments(
@@ -168,23 +172,23 @@ def _adjustments(
         if "data" in plan.parallelism.model_fields_set:
             extra[_DATA] = None
             notes.append(
-                f"{_DATA} = {plan.parallelism.data} of the plan is left out: "
-                "it follows from the devices"
+                f"the plan's {_DATA} = {plan.parallelism.data} is ignored: it is"
+                " derived from the GPU count"
             )
         else:
-            notes.append(f"{_DATA} follows from the devices")
+            notes.append(f"{_DATA} is derived from the GPU count")
     if _DATA in keys and not has_other_size:
         notes.append(
-            f"the cluster keeps its {plan.world_size} devices, which {_DATA} has to "
-            "fit; to vary their number, vary cluster.nodes"
+            f"the cluster stays at {plan.world_size} GPUs, which {_DATA} must match;"
+            " sweep cluster.nodes to vary the GPU count"
         )
     if weak:
         per_device = Fraction(plan.batch.global_, plan.world_size)
-        notes.append(
-            f"weak scaling: {_BATCH} is {per_device} per device, as in the plan"
-        )
+        notes.append(f"weak scaling: {_BATCH} is {per_device} per GPU, as in the plan")
         if not has_other_size:
-            notes.append("no key changes the devices, so the batch stays as it is")
+            notes.append(
+                "no swept key changes the GPU count, so the batch size is constant"
+            )
     elif has_other_size and _BATCH not in keys:
         notes.append(f"strong scaling: {_BATCH} = {plan.batch.global_} at every point")
     return extra, notes
@@ -206,8 +210,8 @@ def _idle_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
         for key in _without_idle(plan, setting):
             where.setdefault(key, {})[str(setting[_ZERO])] = None
     return [
-        f"{key} of the plan is left out, as far as it says nothing, where "
-        f"zero = {', '.join(values)}"
+        f"the plan's {key} is ignored where it does not apply, at zero = "
+        f"{', '.join(values)}"
         for key, values in where.items()
     ]
 
@@ -228,7 +232,8 @@ def _asked(
         if batch.denominator != 1:
             per_device = Fraction(plan.batch.global_, plan.world_size)
             reason = (
-                f"{_BATCH}: {per_device} samples per device x {devices} is not whole"
+                f"{_BATCH}: {per_device} samples per GPU x {devices} GPUs is not an"
+                " integer"
             )
             return Point(
                 settings=settings,

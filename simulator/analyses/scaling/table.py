@@ -8,6 +8,7 @@ from math import inf
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
+from rehearsal.simulator.analyses.scaling.answer import noun_of
 from rehearsal.simulator.output.reporting.columns import aligned, rate
 from rehearsal.simulator.prediction.sweeping.points import short_names
 from rehearsal.topologies.units import format_memory, format_quantity
@@ -18,14 +19,14 @@ if TYPE_CHECKING:
 WIDTH = 80
 # Columns that go first where a table is too wide, by heading.
 _SPARED: tuple[str, ...] = (
-    "nine in ten cases",
+    "90 % interval",
     "host",
-    "speed-up",
+    "speedup",
     "bubble",
     "samples/s",
     "data",
 )
-_SPARED += ("batch", "exposed", "memory", "tokens/s", "MFU", "efficiency")
+_SPARED += ("batch", "comm", "memory", "tokens/s", "MFU", "efficiency")
 
 _Row = dict[str, Any]
 _Column = tuple[str, str, Callable[[Any], str]]
@@ -42,14 +43,13 @@ def _seconds(value: float) -> str:
 
 # Heading, name in the row, how it is written.
 _COLUMNS: tuple[_Column, ...] = (
-    ("devices", "devices", "{:,}".format),
     ("step time", "step_time_s", _seconds),
     ("samples/s", "samples_per_s", rate),
     ("tokens/s", "tokens_per_s", rate),
-    ("speed-up", "speedup", "{:.2f}".format),
+    ("speedup", "speedup", "{:.2f}".format),
     ("efficiency", "efficiency", _percent),
     ("MFU", "mfu", _percent),
-    ("exposed", "exposed_communication_share", _percent),
+    ("comm", "exposed_communication_share", _percent),
     ("bubble", "bubble_share", _percent),
     ("host", "host_share", _percent),
     ("memory", "memory_peak_bytes", format_memory),
@@ -66,12 +66,13 @@ def cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str]]]:
         for heading, name in (("data", "data"), ("batch", "batch_global"))
         if len({row[name] for row in rows} - {None}) > 1 and heading not in _last(names)
     ]
+    columns.append((f"{noun_of(scaling.points)}s", "devices", "{:,}".format))
     columns += [
         column
         for column in _COLUMNS
         if column[1] != "tokens_per_s" or any(row[column[1]] for row in rows)
     ]
-    headings = [*(heading for heading, _, _ in columns), "status", "nine in ten cases"]
+    headings = [*(heading for heading, _, _ in columns), "status", "90 % interval"]
     body = [([*_written(row, columns), *_status(row)], row["reason"]) for row in rows]
     return headings, body
 

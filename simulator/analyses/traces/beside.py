@@ -24,11 +24,11 @@ _DIGITS = 3
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class TraceComparison:
-    """A traced step beside the prediction of its plan.
+    """Result of `compare_trace`: measured and predicted times of one step.
 
     Fields:
-        trace: the mean step of one device or process.
-        prediction: of the plan; its parts are means over devices.
+        trace: the mean step of the traced GPU or process.
+        prediction: the plan's prediction; its breakdown is averaged over GPUs.
     """
 
     trace: TracedStep
@@ -36,26 +36,31 @@ class TraceComparison:
 
     @property
     def rows(self) -> list[dict[str, Any]]:
-        """Each part of the step, there and here [s]; None where one does not say."""
+        """Measured and predicted seconds per component; None where not available."""
         names = ("part", "trace_s", "predicted_s")
         return [dict(zip(names, row, strict=True)) for row in self._parts()]
 
     def text(self) -> str:
-        """The parts as a table."""
-        lines = [("", "trace", "predicted", "off by")]
+        """Return the table that `simulate compare` prints for a trace."""
+        lines = [("", "trace", "predicted", "error")]
         for name, there, here in self._parts():
             off = f"{here / there - 1:+.0%}" if here is not None and there else ""
-            lines.append((name, _shown(there), _shown(here), off))
+            label = name.replace(" under way", " total")  # `rows` keeps its names
+            lines.append((label, _shown(there), _shown(here), off))
         steps = f"{self.trace.num_steps} step{'s' * (self.trace.num_steps > 1)}"
-        head = f"{self.prediction.plan.title or 'the plan'} beside {self.trace.source}"
+        head = f"{self.prediction.plan.title or 'the plan'} vs. {self.trace.source}"
         notes = [
-            f"mean of {steps} in the trace, and over devices in the prediction",
-            "exposed: nothing is computed meanwhile; under way: hidden or not",
+            (
+                f"trace: mean of {steps}; prediction: mean over GPUs; error ="
+                " predicted /"
+                " trace - 1"
+            ),
+            "exposed: not overlapped with compute; total: exposed and overlapped time",
         ]
         return "\n".join([f"{head}\n", *aligned(lines, num_left=1), "", *notes])
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, every number in SI base units."""
+        """Return the result as JSON-serializable data, in SI base units."""
         return {
             "engine": self.prediction.engine,
             "trace": asdict(self.trace),
@@ -96,16 +101,16 @@ def compare_trace(
     num_steps: int | None = None,
     engine: Engine = "event",
 ) -> TraceComparison:
-    """A trace beside the prediction of the plan that it is of.
+    """Compare a profiler trace with the prediction for the same job.
 
     Args:
-        plan: that ran.
-        trace: file of PyTorch's profiler, or of Horovod's Timeline.
-        num_steps: steps in it, if it marks none.
-        engine: that predicts.
+        plan: the plan of the traced job.
+        trace: path to a PyTorch profiler trace or a Horovod Timeline.
+        num_steps: number of steps in the trace, if it has no step markers.
+        engine: `event` or `analytical`, as in `simulate`.
 
     Raises:
-        PlanError: the file is no such trace.
+        PlanError: the file is not a supported trace.
     """
     traced = read_trace(trace, builtin(num_steps))
     return TraceComparison(traced, simulate(plan, engine=engine))

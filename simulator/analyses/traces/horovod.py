@@ -39,7 +39,7 @@ def read_horovod(events: Sequence[_Event], num_steps: int | None) -> TracedStep:
             kind = "all-reduce" if name == "ADASUM" else kind_of(name)
             tensors[tensor].append((kind, interval))
     if not tensors:
-        raise ValueError("no collective of Horovod ends in it")
+        raise ValueError("it contains no completed Horovod collective")
     count = num_steps or mode(len(found) for found in tensors.values())
     usual = [found for found in tensors.values() if len(found) == count]
     first = min(usual or tensors.values(), key=lambda found: found[0][1])

@@ -45,7 +45,9 @@ def read_kineto(
         and not _NO_COMPUTE.match(str(event.get("name")))
     ]
     if not compute:
-        raise ValueError("has no kernel and no operator; was nothing profiled?")
+        raise ValueError(
+            "contains no kernel or operator events; was the profiler active?"
+        )
     begin, end, count = _window(events, [*compute, *(m for _, m in messages)])
     count = num_steps or count
     inside = [(kind, _cut(each, begin, end)) for kind, each in messages]

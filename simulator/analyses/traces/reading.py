@@ -18,7 +18,9 @@ from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
 
 _GZIP = b"\x1f\x8b"
-_REMEDY = "the profiler's export_chrome_trace and HOROVOD_TIMELINE write such files"
+_REMEDY = (
+    "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
+)
 _LIMIT = "256 MiB"  # unpacked; parsed JSON takes several times its size in memory
 _LIMIT_VARIABLE = "REHEARSAL_MAX_TRACE_SIZE"
 _CHUNK = 2**20
@@ -44,15 +46,15 @@ def read_trace(
         step = _step(_content(Path(path)), num_steps)
         if 0 < step.step_time_s < inf:
             return step
-        problem, remedy = "its steps have no positive, finite duration", ""
+        problem, remedy = "the step duration is not a positive, finite number", ""
     except _RefusedError as error:
         problem, remedy = error.args
     except gzip.BadGzipFile as error:
-        problem, remedy = f"is no trace that is known here: {error}", _REMEDY
+        problem, remedy = f"is not a supported trace: {error}", _REMEDY
     except OSError as error:
         problem, remedy = f"cannot be read: {error.strerror or error}", ""
     except (ValueError, TypeError, KeyError, EOFError, zlib.error) as error:
-        problem, remedy = f"is no trace that is known here: {error}", _REMEDY
+        problem, remedy = f"is not a supported trace: {error}", _REMEDY
     except RecursionError:
         problem, remedy = "is nested too deeply", ""
     fault = Fault("trace", problem, remedy, 1, 1)
@@ -109,8 +111,11 @@ def _unpacked(path: Path) -> bytearray:
         while chunk := stream.read(_CHUNK):
             content += chunk
             if len(content) > most:
-                remedy = f"profile fewer steps, or set {_LIMIT_VARIABLE}, as in '2 GiB'"
-                raise _RefusedError(f"is larger than {limit} unpacked", remedy)
+                remedy = (
+                    f"profile fewer steps, or raise the limit with {_LIMIT_VARIABLE}"
+                    " (e.g. '2 GiB')"
+                )
+                raise _RefusedError(f"is larger than {limit} uncompressed", remedy)
     return content
 
 

@@ -23,11 +23,11 @@ _MOST_CHANGES = 12
 
 @dataclass(frozen=True, slots=True)
 class Imported:
-    """A plan from another library's file.
+    """Result of `import_plan`.
 
     Fields:
-        text: the plan as TOML, with a comment on all that was assumed or left out.
-        faults: why it does not run as it is; none if it does.
+        text: the plan as TOML, with comments on assumptions and ignored settings.
+        faults: validation errors that remain; empty if the plan is valid.
     """
 
     text: str
@@ -35,10 +35,10 @@ class Imported:
 
     @property
     def plan(self) -> Plan:
-        """The plan itself.
+        """The imported plan.
 
         Raises:
-            PlanError: it does not run as it is.
+            PlanError: the plan is invalid; see `faults`.
         """
         if self.faults:
             raise PlanError(self.faults)
@@ -50,18 +50,18 @@ def import_plan(
     overrides: Iterable[str] = (),
     arguments: Sequence[str] = (),
 ) -> Imported:
-    """A plan that costs what another library's file would.
+    """Convert a Megatron-LM, DeepSpeed or torchtitan config to a plan.
 
-    Nothing in the file is executed.
+    The file is parsed, never executed.
 
     Args:
-        path: of a shell script that starts Megatron-LM, of a DeepSpeed JSON, or of a
-            TOML of torchtitan before 2026.
-        overrides: of keys that the file does not say, such as `cluster.nodes=4`.
-        arguments: that a script is started with.
+        path: a Megatron-LM launch script, a DeepSpeed JSON config or a torchtitan TOML
+            config (the format used before 2026).
+        overrides: plan keys that the file does not specify, e.g. `cluster.nodes=4`.
+        arguments: the script's positional arguments.
 
     Raises:
-        PlanError: the file is of no such kind, or says nothing of a training.
+        PlanError: the file is not a supported training config.
 
     >>> import_plan("pretrain.sh", ["cluster.nodes=4"]).text  # doctest: +SKIP
     """

@@ -30,10 +30,10 @@ class Tabular:
     @property
     @abstractmethod
     def rows(self) -> list[dict[str, Any]]:
-        """Flat rows, every number in SI base units."""
+        """One dictionary per row, in SI base units."""
 
     def to_pandas(self) -> Any:
-        """Rows as a pandas DataFrame.
+        """Return `rows` as a pandas DataFrame.
 
         Raises:
             MissingOptional: pandas is not installed.

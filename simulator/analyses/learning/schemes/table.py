@@ -47,17 +47,17 @@ def uncovered(plan: Plan) -> Iterator[Fault]:
     """What keeps a plan from being learnt with."""
     keys, optimizer = plan.synchronization, plan.training.optimizer
     if keys.compression not in {None, "fp16", "bf16"}:
-        remedy = "leave it out, or take 16 bits"
+        remedy = "remove the key, or use fp16 or bf16"
         yield _not_learnt("synchronization.compression", keys.compression, remedy)
     if 0 < keys.synchronous_share < 1:
-        remedy = "take 0 or 1"
+        remedy = "use 0 or 1"
         share = keys.synchronous_share
         yield _not_learnt("synchronization.synchronous_share", share, remedy)
     covered = (*OPTIMIZERS, "lbfgs")
     if optimizer not in covered:
-        remedy = f"covered are {', '.join(covered)}"
+        remedy = f"supported: {', '.join(covered)}"
         yield _not_learnt("training.optimizer", optimizer, remedy)
 
 
 def _not_learnt(key: str, value: object, remedy: str) -> Fault:
-    return Fault(key, f"no gradients are carried along with {value}", remedy)
+    return Fault(key, f"`simulate learn` does not support {value}", remedy)

@@ -1,0 +1,55 @@
+"""The generated reference pages are current and complete."""
+
+from pathlib import Path
+
+import click
+import pytest
+
+import rehearsal
+from rehearsal.simulator.cli.api_reference import api_reference
+from rehearsal.simulator.cli.command_reference import command_reference
+from rehearsal.simulator.cli.commands import cli
+
+DOCS = Path(__file__).parents[1] / "docs"
+
+
+@pytest.mark.parametrize(
+    ("page", "generate"),
+    [("commands.md", command_reference), ("api.md", api_reference)],
+)
+def test_committed_page_is_current(page, generate):
+    is_current = (DOCS / page).read_text("utf-8") == generate()
+    assert is_current, f"run: python -m {generate.__module__} > docs/{page}"
+
+
+@pytest.mark.parametrize("name", cli.commands)
+def test_every_option_is_described(name):
+    section = command_reference().split(f"## simulate {name}\n")[1].split("\n## ")[0]
+    for option in cli.commands[name].params:
+        if isinstance(option, click.Option) and not option.hidden:
+            assert option.help, option.opts
+            assert all(flag in section for flag in option.opts)
+
+
+def test_every_public_name_is_described():
+    page = api_reference()
+    assert [name for name in rehearsal.__all__ if f"\n## {name}\n" not in page] == []
+    assert "load(path: str | os.PathLike[str]" in page.replace("(\n    ", "(")
+    assert "\n* `step_time_s`: " in page
+
+
+@pytest.mark.parametrize(
+    ("command", "alias", "flag", "value"),
+    [
+        ("predict plan.toml", "--trials", "--replicas", "3"),
+        ("learn plan.toml", "--lr", "--rate", "0.1"),
+        ("calibrate", "--dtype", "--format", "bf16"),
+    ],
+)
+def test_aliases_set_the_same_option(command, alias, flag, value):
+    name, *arguments = command.split()
+
+    def parsed(*words):
+        return cli.commands[name].make_context(name, [*arguments, *words]).params
+
+    assert parsed(alias, value) == parsed(flag, value) != parsed()
