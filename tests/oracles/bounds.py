@@ -206,7 +206,8 @@ def network_seconds(plan, settings):
         traffic.sent.clear()
         traffic.received.clear()
         _add_exchanges(traffic, ranks, plan, settings)
-    elif settings.synchronization.dedicated_servers:
+    elif settings.synchronization.dedicated_servers and ranks[-1].replica > 0:
+        # A single replica has nothing to sum, and can keep its weights to itself.
         # Each node may sum its replicas before it pushes its part of the model.
         parts = settings.parallelism.tensor * settings.parallelism.pipeline
         _add_servers(traffic, plan, settings, pushes=plan["cluster.nodes"] / parts)
