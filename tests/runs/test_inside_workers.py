@@ -64,3 +64,13 @@ def test_workers_on_different_devices_shard_states_among_their_own_replicas():
     other = [{"nodes": [0], "device": "h100-sxm5-80gb"}]
     keys = {"parallelism.zero": 1, "cluster.stragglers": other}
     assert simulate(Plan.from_mapping(TABLES, keys)).job.plan.parallelism.shard == 2
+
+
+def test_a_gossip_message_alone_does_not_share_the_nic_with_its_nodes_other_workers():
+    def each(workers):
+        keys = {"scheme": "gossip", "workers": workers}
+        plan = Plan.from_mapping(TABLES | {"synchronization": keys})
+        rows = simulate(plan).to_json()["messages"]
+        return [row["each_s"] for row in rows if "each_s" in row]
+
+    assert each(8) == pytest.approx(each(4))

@@ -178,7 +178,10 @@ def neighbor_transfers(
     """Parameters that go from one worker to a neighbour."""
     if len(paces) == 1:
         return ()
-    size, time = setting.parameter_bytes, message_time(setting)
+    # On idle links a message has the port of its node to itself.
+    size, time = setting.parameter_bytes, message_time(setting, 1 / setting.per_node)
+    if setting.outer.num_nodes == 1:
+        time = message_time(setting)
     if setting.links is not None:
         rounds = [[others[:1] for others in gossip_graph(setting)]]
         time = time_alone(
