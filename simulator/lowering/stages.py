@@ -83,7 +83,7 @@ def local_parameters(operator: Operator, tensor: float, expert: float = 1) -> fl
         return operator.parameters / (tensor * expert)
     if isinstance(operator, EmbeddingBag):
         return 0.0
-    if operator.split is Split.NONE:
+    if operator.split is Split.NONE or not operator.parameters:  # or it is frozen
         return operator.parameters
     if isinstance(operator, LocallyConnected):
         return operator.held(tensor)

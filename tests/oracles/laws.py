@@ -150,6 +150,8 @@ def parts_within_step(case):
     shares |= {name: answer[name] / saving for name in ("mfu", "hfu")}
     shares["exposed messages"] = sum(m["exposed_s"] for m in answer["messages"]) / step
     for row in answer["messages"]:
+        if row["bytes"] < 0:
+            yield f"{row['name']} has {row['bytes']} B"
         shares[f"{row['name']} of {row['bytes']} B alone"] = row["alone_s"] / step
     for name in ("utilization", "waiting", "lost"):
         shares[name] = answer.get("run", {}).get(name, 0)
