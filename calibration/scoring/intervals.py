@@ -218,7 +218,8 @@ def table_text() -> str:
         rows = sum(map(len, errors.values()))
         ends = f"{100 * given.low:+.0f} … {100 * given.high:+.0f} %"
         if kind in stored.twice_at:
-            ends += f", twice that at {100 * stored.twice_at[kind]:.0f} % of messages"
+            exposed = f"{100 * stored.twice_at[kind]:.0f} % exposed communication"
+            ends += f", twice as wide at {exposed}"
         share = f"{100 * stored.covered[kind]:.0f} %"
         cells = (f"`{kind}`", WORDS[kind], ends, str(rows), str(len(errors)), share)
         lines.append(f"| {' | '.join(cells)} |")

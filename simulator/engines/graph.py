@@ -191,4 +191,6 @@ def raise_deadlock(workload: Workload, end: list[float]) -> None:
     """Raise DeadlockError naming ops that never ran (their end is negative)."""
     stuck = [op.name for op, time in zip(workload.ops, end, strict=True) if time < 0]
     shown = ", ".join(stuck[:5])
-    raise DeadlockError(f"{len(stuck)} ops can never start, the first are {shown}")
+    raise DeadlockError(
+        f"{len(stuck)} ops can never start (deadlock); the first are {shown}"
+    )

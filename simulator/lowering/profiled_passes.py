@@ -15,8 +15,8 @@ from rehearsal.topologies.units import Seconds
 _NAMES: dict[Kind, str] = {
     "F": "forward",
     "B": "backward",
-    "I": "backward for inputs",
-    "W": "backward for weights",
+    "I": "input gradients",
+    "W": "weight gradients",
 }
 
 

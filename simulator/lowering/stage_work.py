@@ -178,8 +178,8 @@ def _bodies(
     return {
         "F": Body(f"forward {where}", "forward", forward),
         "B": Body(f"backward {where}", "backward", whole),
-        "I": Body(f"backward for inputs {where}", "backward", inputs),
-        "W": Body(f"backward for weights {where}", "backward", weights),
+        "I": Body(f"input gradients {where}", "backward", inputs),
+        "W": Body(f"weight gradients {where}", "backward", weights),
     }
 
 

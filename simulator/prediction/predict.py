@@ -26,7 +26,7 @@ def predict(  # noqa: PLR0913 - a plan and five options
 ) -> Prediction:
     """Predict a plan; `simulate` documents the arguments."""
     if engine not in ENGINES:
-        raise ValueError(f"unknown engine '{engine}'; there are {', '.join(ENGINES)}")
+        raise ValueError(f"unknown engine '{engine}'; allowed: {', '.join(ENGINES)}")
     plan = with_micro_batches(plan)
     if plan.is_run:
         from rehearsal.simulator.prediction.runs.simulate import simulate_run  # noqa: PLC0415 - NumPy

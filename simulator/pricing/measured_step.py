@@ -48,7 +48,7 @@ def paced(plan: Plan, pricer: Pricer) -> Pricer:
     )
     time = measured.time - _pulled_before(plan, pricer)
     if time <= 0:
-        problem = "is less than one device's pull of all parameters takes"
+        problem = "is shorter than the parameter pull that it must include"
         raise PlanError([Fault("device_step.time", problem)])
     pace = time * plan_crowding(plan) / priced_step(plan, pricer)
     return replace(pricer, profile=hostless, pace=pace)

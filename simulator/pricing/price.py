@@ -128,6 +128,6 @@ def blocking(price: Price) -> Price:
 
     The host's time is then that of issuing and of running it, so that nothing is
     issued ahead. Transfers between stages are not priced so: both of their ends wait
-    anyway, and waiting twice makes BigScience's pipelines 13 % too slow.
+    anyway, and waiting twice overestimates BigScience's step times by 13 %.
     """
     return replace(price, host=price.host + price.busy)

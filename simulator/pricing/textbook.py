@@ -111,7 +111,7 @@ def candidates(
     named = [row for row in rows if row.name == algorithm]
     if not named:
         known = ", ".join(row.name for row in rows)
-        raise ValueError(f"no {pattern} is called {algorithm!r}; there are {known}")
+        raise ValueError(f"unknown {pattern} algorithm {algorithm!r}; allowed: {known}")
     return named
 
 

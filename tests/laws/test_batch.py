@@ -178,9 +178,9 @@ def test_all_that_replicas_divide_is_priced(zero, experts):
     ("change", "said"),
     [
         ({"zero": 1, "overlap_gather": True}, "overlap_gather"),
-        ({"zero": 1, "data": 4, "shard": 2}, "some of the replicas"),
+        ({"zero": 1, "data": 4, "shard": 2}, "hybrid sharding"),
         ({"zero": 3, "reshard": False}, "reshard = false"),
-        ({"expert": 2, "tensor": 2, "expert_tensor": 1}, "whole experts"),
+        ({"expert": 2, "tensor": 2, "expert_tensor": 1}, "expert_tensor = 1"),
     ],
 )
 def test_what_else_is_divided_is_refused(change, said):
@@ -197,7 +197,7 @@ def test_what_else_is_divided_is_refused(change, said):
     ("change", "said"),
     [
         ({"cluster.network.topology": "star"}, "no closed form for a star"),
-        ({"parallelism.balance": "time"}, "stages that are not equal"),
+        ({"parallelism.balance": "time"}, "uneven pipeline stages"),
         ({"parallelism.overlap_sends": True}, "overlap_sends"),
         ({"parallelism.schedule": "zb-h1"}, "no closed form for the zb-h1 schedule"),
     ],

@@ -198,11 +198,11 @@ def test_the_next_portion_arrives_while_one_is_computed():
     }
     for number in range(3):
         computed, arrival = (
-            spans[f"portion {number} of 0F0"],
-            spans[f"arrival of portion {number + 1} of 0F0"],
+            spans[f"dense-layer chunk {number} of 0F0"],
+            spans[f"arrival of dense-layer chunk {number + 1} of 0F0"],
         )
         assert arrival[0] < computed[1]
-        assert arrival[1] < spans[f"gradients of portion {number} of 0F0"][1]
+        assert arrival[1] < spans[f"gradients of dense-layer chunk {number} of 0F0"][1]
 
 
 def test_recomputation_by_name_is_that_of_all_layers_where_it_matches():

@@ -171,7 +171,7 @@ def test_one_rank_sends_nothing():
 
 
 def test_switches_that_are_not_there_cannot_add_and_auto_does_not_ask_them():
-    with pytest.raises(Infeasible, match="reduction in the network needs switches"):
+    with pytest.raises(Infeasible, match="in-network reduction needs switches"):
         predicted("ring", algorithm="in-network")
     assert predicted("ring").parts[0].algorithm != "in-network"
     assert predicted("star").parts[0].algorithm != "in-network"
@@ -188,7 +188,7 @@ def test_what_is_not_exact_is_said(monkeypatch):
     result = predicted("ring", nodes=6, algorithm="tree")
     (part,) = result.parts
     assert (part.form, part.is_exact) == ("rounds", False)
-    assert "approximate: all-reduce by tree: 10 messages" in collective_report(result)
+    assert "approximate: tree all-reduce: 10 messages" in collective_report(result)
     assert len(result.to_json()["network"]["approximate"]) == 1
 
 

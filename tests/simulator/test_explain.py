@@ -45,7 +45,7 @@ def test_contributions_add_up_to_the_step(small):
 def test_an_update_by_the_host_is_a_contribution():
     result = simulate(plan(data=4).replace({"training.offload": True}))
     parts = {part.name: part.time for part in contributions(result)}
-    assert parts["update on the host"] > 0
+    assert parts["CPU optimizer step"] > 0
     assert sum(parts.values()) == pytest.approx(result.step_time_s, rel=1e-9)
 
 

@@ -180,7 +180,7 @@ def test_a_device_with_several_experts_sorts_their_rows(choices, rows):
     sorting = [
         item
         for item in (*passes.forward, *passes.backward)
-        if isinstance(item, Work) and "sorting" in item.name
+        if isinstance(item, Work) and "permute" in item.name
     ]
     assert [item.size for item in sorting] == [2 * E * rows * H] * (4 if rows else 0)
 

@@ -428,7 +428,7 @@ def test_a_link_that_is_all_cables_of_a_device_is_whole_on_every_cable():
 def test_an_algorithm_that_no_message_takes_is_named():
     asked = {"synchronization.algorithm": "tree", "parallelism.zero": 1}
     (note,) = algorithm_notes(plan(overrides=asked))
-    assert "zero = 1 sums gradients by reduce-scatter" in note
+    assert "zero = 1 reduces gradients with a ring reduce-scatter" in note
     assert algorithm_notes(plan(overrides={**asked, "parallelism.zero": 0})) == []
     owners = {**asked, "training.framework": "torch"}  # all-reduce, then broadcasts
     assert algorithm_notes(plan(overrides=owners)) == []

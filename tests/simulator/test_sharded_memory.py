@@ -102,7 +102,7 @@ def test_zero_2_that_keeps_whole_gradients_takes_as_long_as_zero_1():
     )
     assert two.step_time_s == one.step_time_s
     (note,) = state_notes(two.job.plan)
-    assert note.startswith("zero = 2 keeps whole gradients")
+    assert note.startswith("zero = 2 keeps unsharded gradients")
     assert state_notes(one.job.plan) == []
 
 

@@ -167,11 +167,11 @@ def test_one_query_alone_reads_all_centroids(deep1b):
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        (["probes=300000"], "300,000 of 262,144 cells"),
-        (["code_bytes=7"], "80 dimensions have no 7 parts"),
-        (["shards=3"], "4 devices are no whole copies of 3"),
-        (["cells=1000", "multi_index=true"], "are no pairs of as many centroids"),
-        (["vectors=5"], "10 neighbours among 5 vectors"),
+        (["probes=300000"], "300,000 probes exceed the 262,144 cells"),
+        (["code_bytes=7"], "7 does not divide the dimension 80"),
+        (["shards=3"], "3 shards do not divide 4 devices"),
+        (["cells=1000", "multi_index=true"], "needs a square number of cells"),
+        (["vectors=5"], "10 neighbours exceed the 5 vectors"),
         (["scan_rate=5"], "takes text with a unit"),
         (["vectors="], "similarity_search.vectors"),
     ],
@@ -187,7 +187,7 @@ def test_what_is_refused(changes, said, capsys):
 def test_tables_of_other_plans_are_refused(deep1b):
     with pytest.raises(PlanError, match="table of another kind of plan"):
         deep1b.replace({"model.name": "gpt2"})
-    with pytest.raises(PlanError, match="changes nothing in a similarity search"):
+    with pytest.raises(PlanError, match="has no effect on a similarity search"):
         deep1b.replace({"cluster.jitter": 0.1})
 
 

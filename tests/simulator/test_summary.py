@@ -6,6 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting import summary
+from rehearsal.simulator.output.reporting.sources import sources
 
 NODE = {"device": "h100", "devices_per_node": 8}
 
@@ -90,6 +91,15 @@ def test_surprising_defaults_get_a_warning(cluster, warning):
 def test_the_calibration_line_tells_fitted_from_unfitted_profiles():
     assert "h100, fitted to" in lines_of(predicted(NODE))["calibration"]
     assert "not fitted" in lines_of(predicted({"device": "mi250x"}))["calibration"]
+
+
+def test_sources_list_each_inherited_profile_and_no_unused_link():
+    lines = sources(predicted(NODE)).splitlines()
+    own, inherited = (line for line in lines if line.startswith("profile "))
+    assert own.startswith("profile h100: GEMM efficiency")
+    assert inherited.startswith("profile generic: default constants")
+    assert "h100" not in inherited
+    assert not any(line.startswith("inter-node") for line in lines)
 
 
 def test_the_accuracy_line_quotes_the_first_scores_of_the_manual():

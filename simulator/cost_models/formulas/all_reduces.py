@@ -33,7 +33,7 @@ def ring_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
     Assumes: ring i has an equal part of the buffer; all rings go at once.
 
-    Source: nccl-tests doc/PERFORMANCE.md, AllReduce, as cited in `costs.messages`.
+    Source: nccl-tests doc/PERFORMANCE.md, AllReduce.
 
     >>> ring_all_reduce(800.0, 8).port_bytes
     1400.0

@@ -40,8 +40,8 @@ def attention_time(  # noqa: PLR0913 - a square, what is done for it, and the de
 ) -> Seconds:
     """Time of attention in one kernel, and of small ones before and after it.
 
-    T = tiles · units · 128² · (F / rate + functions / function rate) + S / bandwidth,
-    tiles = max(longest, heads ⌈queries / 128⌉ mean / units + longest / 2)
+    T = tiles · SMs · 128² · (F / GEMM rate + exps / exp rate) + S / bandwidth,
+    tiles = max(longest, heads ⌈queries / 128⌉ mean / SMs + longest / 2)
 
     A thread block goes through `mean` tiles of keys, and through `longest` if it has a
     sample's last queries. Tiles on the mask's diagonal are computed whole.
@@ -52,7 +52,7 @@ def attention_time(  # noqa: PLR0913 - a square, what is done for it, and the de
         heads: of all samples [1].
         filled: share of queries · keys that mask and window leave [1].
         flop: F, of the products for a pair of a query and a key [FLOP].
-        functions: exponentials and the like for such a pair [1].
+        functions: exps, exponentials and the like for such a pair [1].
         size: S, bytes read and written while no product runs [B].
         num_units: streaming multiprocessors [1].
         rate: of products within the kernel, on all units [FLOP/s].
@@ -63,8 +63,8 @@ def attention_time(  # noqa: PLR0913 - a square, what is done for it, and the de
         units wait for the longest one.
 
     Source: Dao-AILab/flash-attention @0251105, csrc/flash_attn/src
-        (flash_fwd_launch_template.h, flash_bwd_launch_template.h); exponentials beside
-        products, Shah et al., FlashAttention-3, arXiv:2407.08608, section 3.
+        (flash_fwd_launch_template.h, flash_bwd_launch_template.h); softmax cost from
+        Shah et al., FlashAttention-3, arXiv:2407.08608, section 3.
 
     >>> float(attention_time(128, 128, 1, 1, flop=4, functions=0, size=0, num_units=1,
     ...                      rate=4, function_rate=1, bandwidth=1)) / 128**2

@@ -177,7 +177,7 @@ def matrix_time(  # noqa: PLR0913 - dimensions, bytes and the device
     """Time of a batched product with the best tile and inner split.
 
     T = max(S / bandwidth, 2 m n k batch / sustained rate,
-            min over tiles and splits of (tiled time + summing time))
+            min over tile sizes and split-K of (tiled time + reduction time))
 
     With the inner dimension split in j parts there are j times as many tiles of k / j;
     summing their outputs takes 2 j + 2 passes over the output.
@@ -196,8 +196,8 @@ def matrix_time(  # noqa: PLR0913 - dimensions, bytes and the device
 
     Assumes: memory traffic overlaps with arithmetic; a tile's idle part takes no power.
 
-    Source: roofline of Williams et al., CACM 52(4), 2009, over the tiled time; split
-        as in CUTLASS's split-K.
+    Source: roofline of Williams et al., CACM 52(4), 2009, with tile quantization and
+        CUTLASS's split-K.
     """
     flop = MULTIPLY_ADD * rows * columns * inner * batch
     if written is None:
@@ -245,7 +245,7 @@ def grouped_time(  # noqa: PLR0913 - dimensions, bytes and the device
 ) -> Seconds:
     """Time of many small products in a row, each with a weight of its own.
 
-    T = max(S / bandwidth + the time of a batched product without memory,
+    T = max(S / bandwidth + tiled time of the batched GEMM,
             2 m n k batch / sustained rate)
 
     Args:
@@ -259,9 +259,8 @@ def grouped_time(  # noqa: PLR0913 - dimensions, bytes and the device
     Assumes: a product waits for its operands, since those of the next are not fetched
         during it.
 
-    Source: derived from 108 grouped products on a B200 (MooreThreads/SimuMax,
-        b200_bf16_ceperm.json), of which the larger of memory and tiles is a quarter
-        short.
+    Source: derived from 108 grouped GEMMs on a B200 (MooreThreads/SimuMax,
+        b200_bf16_ceperm.json), which a plain roofline underestimates by 25 %.
     """
     product = matrix_time(
         rows,

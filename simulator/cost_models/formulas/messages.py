@@ -54,7 +54,7 @@ def exchange_time(
 
     Assumes: full duplex; links between the busiest ports are no slower than they.
 
-    Source: derived above.
+    Source: the α-β model, applied to the busiest device and the busiest node.
 
     >>> exchange_time(1e9, 2e9, latency=0.5, inside=1e9, outside=1e9)
     2.5

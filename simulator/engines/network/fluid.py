@@ -78,7 +78,7 @@ class FluidNetwork:
         self.clock = clock
         self.bandwidth: Floats = np.array(bandwidth, np.float64)
         if not np.all((self.bandwidth > 0) & np.isfinite(self.bandwidth)):
-            raise ValueError("the bandwidth of a link is above 0 and finite")
+            raise ValueError("link bandwidth must be finite and above 0")
         self.on_demand: Callable[[Count], None] | None = None
         self._binding = binding
         self._prepared: dict[int, _Prepared] = {}  # by the identity of their flows
@@ -116,7 +116,7 @@ class FluidNetwork:
         size = np.broadcast_to(size, link.shape)
         if not (weight > 0 and latency >= 0 and limit > 0 and np.all(size >= 0)):
             raise ValueError(
-                "weight and limit are above 0, latency and sizes are at least 0"
+                "weight and limit must be above 0, latency and sizes at least 0"
             )
         job, largest = one_flow(link, size, weight)
         return self._start(self._prepare(job, limit), largest, latency, alone, work)

@@ -33,7 +33,7 @@ def tree_routes(
     """
     switch = endpoints.shape[1]
     if np.any((sender == switch) == (receiver == switch)):
-        raise GraphError("a reduction in the network sends to or from the switch only")
+        raise GraphError("in-network reduction only sends to or from the switch")
     links: list[list[int]] = []
     latency: list[Floats] = []
     rank = np.where(sender == switch, receiver, sender)
@@ -67,9 +67,9 @@ def _branches(
         up, down = rising[rank] - rising[after], falling[after] - falling[rank]
         if way != up | down or np.any(routes.fraction != 1):
             raise GraphError(
-                "reduction in the network needs switches in a tree: the routes of "
+                "in-network reduction needs switches in a tree: the routes of "
                 f"endpoints {group[rank]} and {group[after]} do not go through one; "
-                "choose another algorithm, or routes over one path"
+                "choose another algorithm, or single-path routing"
             )
     behind = _counts(rising)  # ranks that reach the first one over a link
     ahead = _counts(falling)

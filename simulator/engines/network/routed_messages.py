@@ -163,7 +163,9 @@ class RoutedRounds(Sequence[RoutedRound]):
 def _endpoints(router: Router, groups: Sequence[Sequence[int]]) -> Integers:
     sizes = {len(group) for group in groups}
     if len(sizes) != 1:
-        raise GraphError(f"groups of {sorted(sizes)} ranks; all groups are of one size")
+        raise GraphError(
+            f"groups of {sorted(sizes)} ranks; all groups must be of one size"
+        )
     endpoints = np.array(groups, np.int64)
     last = router.num_endpoints - 1
     if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() <= last:

@@ -181,8 +181,8 @@ class Traffic:
     def isolated_time(self) -> Seconds:
         """Time alone on the network [s].
 
-        T = start + the longest chain of messages, each α + its bytes at the max-min
-        fair rate of the links it shares with all that is sent meanwhile
+        T = launch latency + the longest chain of dependent messages, each α + its bytes
+        at the max-min fair rate of the links it shares with concurrent messages
 
         Source: fair rates, Bertsekas and Gallager, Data Networks, section 6.5.2, from
             memory; the chain, `cost_models.collectives.rounds.Round`.

@@ -162,7 +162,7 @@ def _sorted(exchange: TokenExchange, share: Share, letter: str) -> Iterator[Work
     is_there = (letter == "F") == (exchange.direction == "dispatch")
     if is_there and share.experts.dispatched is not None:
         rows = rows * share.experts.dispatched / share.element
-    yield memory_work(f"{exchange.name} sorting {letter}", 2.0 * rows)
+    yield memory_work(f"{exchange.name} permute {letter}", 2.0 * rows)
 
 
 def _exchanged(exchange: TokenExchange, share: Share, rows: Bytes) -> Iterator[Message]:

@@ -35,7 +35,7 @@ def border(operator: Operator, share: Share) -> Message | None:
         Transfer(owner, reader, number * elements)
         for owner, reader, elements in sliding.borrowed(int(share.tensor))
     )
-    return _exchange(f"{operator.name} border", sends)
+    return _exchange(f"{operator.name} halo exchange", sends)
 
 
 def gradient_border(operator: Operator, share: Share) -> Message | None:
@@ -44,7 +44,7 @@ def gradient_border(operator: Operator, share: Share) -> Message | None:
     if forward is None:
         return None
     sends = tuple(Transfer(to, source, size) for source, to, size in forward.sends)
-    return _exchange(f"{operator.name} gradient border", sends)
+    return _exchange(f"{operator.name} gradient halo exchange", sends)
 
 
 def _exchange(name: str, sends: tuple[Transfer, ...]) -> Message:

@@ -116,21 +116,23 @@ def rounds(
     match keys.compression:
         case "one-bit":
             part = size / ranks
-            again = memory_work("means as signs", sent + 8 * part, launches=3)
+            again = memory_work("1-bit recompression", sent + 8 * part, launches=3)
             parts = sent + (ranks - 1) * _PLACE  # a scale for each
             return (
                 Round(first, (_message("signs", "all-to-all", parts),)),
-                Round((again,), (_message("mean signs", "all-gather", parts),)),
-                Round((memory_work("signs to gradients", parts + size),)),
+                Round((again,), (_message("averaged signs", "all-gather", parts),)),
+                Round((memory_work("1-bit decompression", parts + size),)),
             )
         case "top-k" | "sign":
             added = 2 * size if keys.compression == "sign" else 0.0
             chosen = keys.compression_share * 2 * size if not added else 0.0
             adding = ranks * (sent + added + chosen)
-            restored = memory_work("sum of all", size + adding, launches=1 + ranks)
+            restored = memory_work(
+                "decompress and sum", size + adding, launches=1 + ranks
+            )
             gathered = _message("compressed gradients", "all-gather", ranks * sent)
             return Round(first, (gathered,)), Round((restored,))
-    restored = memory_work("gradients restored", sent + size)
+    restored = memory_work("gradient decompression", sent + size)
     summed = _message("compressed gradients", "all-reduce", sent)
     return Round(first, (summed,)), Round((restored,))
 
@@ -143,7 +145,7 @@ def between_nodes(exchange: Sequence[Round], size: Bytes) -> tuple[Round, ...]:
         size: of all gradients of a device [B].
     """
     summed, gathered = (
-        Message("gradients of a node", pattern, "shard", size)
+        Message("intra-node gradients", pattern, "shard", size)
         for pattern in ("reduce-scatter", "all-gather")
     )
     *others, last = (
@@ -172,19 +174,19 @@ def compressing(keys: SynchronizationSection, gradients: Gradients) -> tuple[Wor
     """Kernels that make a device's gradients small, and keep the error."""
     size = gradients.numbers * gradients.element
     sent = sent_bytes(keys, gradients)
-    added = memory_work("error added", 3 * size)
+    added = memory_work("error feedback", 3 * size)
     match keys.compression:
         case None:
             return ()
         case "fp16" | "bf16":
-            return (memory_work("cast of gradients", size + sent),)
+            return (memory_work("gradient cast", size + sent),)
         case "random-k":
-            return added, memory_work("random choice", 3 * sent, launches=2)
+            return added, memory_work("random selection", 3 * sent, launches=2)
         case "top-k":
             looked = (_DIGITS + 1) * size
             return added, memory_work("largest", looked + 2 * sent, launches=6)
-    signs = memory_work("signs and scale", 2 * size + sent, launches=2)
-    return added, signs, memory_work("error kept", 2 * size)
+    signs = memory_work("sign compression", 2 * size + sent, launches=2)
+    return added, signs, memory_work("error update", 2 * size)
 
 
 def layer_matrices(
@@ -224,7 +226,7 @@ def _by_factors(gradients: Gradients, rank: int) -> tuple[Round, ...]:
     left = element * sum(r * n for r, n, _ in ranked)
     right = element * sum(r * m for r, _, m in ranked)
     product = Work(
-        "product with factors",
+        "PowerSGD GEMM",
         "local",
         2.0 * sum(r * n * m for r, n, m in ranked),
         whole + left + right,
@@ -238,14 +240,14 @@ def _by_factors(gradients: Gradients, rank: int) -> tuple[Round, ...]:
     apart = (_message("vectors", "all-reduce", vectors),) if vectors else ()
     return (
         Round(
-            (memory_work("error added", 3 * size), product),
-            (_message("left factors", "all-reduce", left), *apart),
+            (memory_work("error feedback", 3 * size), product),
+            (_message("PowerSGD P", "all-reduce", left), *apart),
         ),
         Round(
             (made_orthogonal, product),
-            (_message("right factors", "all-reduce", right),),
+            (_message("PowerSGD Q", "all-reduce", right),),
         ),
-        Round((product, memory_work("error kept", 3 * whole, launches=len(ranked)))),
+        Round((product, memory_work("error update", 3 * whole, launches=len(ranked)))),
     )
 
 

@@ -137,8 +137,8 @@ def make_portions(plan: Plan, model: Model) -> Portions | None:
         layers,
         count,
         _message("activations", _ARRIVE[scheme], arrived),
-        _message("their gradients", _LEAVE[scheme], arrived),
-        Body("portion of dense layers", "forward", items),
+        _message("activation gradients", _LEAVE[scheme], arrived),
+        Body("dense-layer chunk", "forward", items),
         parameters,
         is_updating,
         kept=_kept(parts) + (arrived if count > 1 else 0.0),
@@ -160,7 +160,7 @@ def emit_portions(
     for number in range(portions.count):
         if number + 1 < portions.count:
             _emit_arrival(emitter, portions, after, rank, number + 1)
-        name = f"portion {number} of {after}"
+        name = f"dense-layer chunk {number} of {after}"
         key, arrived = ("portion", after, number), ("arrival", after, number)
         body = portions.body
         draft = Draft(name, (rank,), "compute", body, (arrived,), host_waits=True)
@@ -178,14 +178,14 @@ def left_portions(portions: Portions, before: Action) -> tuple[object, ...]:
 def _emit_arrival(
     emitter: Emitter, portions: Portions, after: Action, rank: int, number: int
 ) -> None:
-    name = f"arrival of portion {number} of {after}"
+    name = f"arrival of dense-layer chunk {number} of {after}"
     draft = Draft(name, (rank,), "data", portions.arrival, (after,))
     emitter.emit(("arrival", after, number), draft)
 
 
 def _message(name: str, pattern: Pattern, size: Bytes) -> Body:
     sent = Message(f"{name} {pattern}", pattern, "data", size)
-    return Body(f"{name} of a portion", "message", (sent,))
+    return Body(f"{name} chunk", "message", (sent,))
 
 
 def _product(layer: Layer) -> Linear:
@@ -232,7 +232,7 @@ def _passes(parts: list[_Part]) -> tuple[Item, ...]:
         backward += operator.backward_weight(share)
         if operator.parameters:
             backward.append(accumulation(operator, share))
-    loss = HostTask("loss of a portion", "pass")
+    loss = HostTask("chunk loss", "pass")
     return (loss, *forward, Repeat(tuple(backward), 1, "backward"))
 
 

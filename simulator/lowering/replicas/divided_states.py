@@ -49,7 +49,7 @@ class DividedStates:
         stage = self.rule.stage
         if self.rule.sums_whole:
             return ""
-        return f"zero = {stage} sums gradients by reduce-scatter, around a ring"
+        return f"zero = {stage} reduces gradients with a ring reduce-scatter"
 
     @property
     def has_divided_norm(self) -> bool:
@@ -95,10 +95,10 @@ class DividedStates:
         return divided_visits(self.plan, self.rule, row, stages)
 
     def notes(self) -> list[str]:
-        """Where ZeRO-2 keeps what it is to divide."""
+        """A note if ZeRO-2 holds unsharded gradients during the step."""
         if self.rule.stage != 2 or self.rule.is_reduced_each:
             return []
-        kept = "zero = 2 keeps whole gradients"
+        kept = "zero = 2 keeps unsharded gradients"
         if self.rule.is_reduced_in_runs:
-            return [f"{kept} of a stage up to the last micro-batch before another one"]
-        return [f"{kept} up to the last micro-batch (reduce_each = false)"]
+            return [f"{kept} until a stage's last consecutive backward pass"]
+        return [f"{kept} until the last micro-batch (reduce_each = false)"]

@@ -49,7 +49,7 @@ def orthogonalisation(plan: Plan, stages: Iterable[LoweredStage]) -> Iterator[It
             matrices[shape] += int(count * copies)
     numbers = sum(m * n * count for (m, n), count in matrices.items())
     sent = _ELEMENT * numbers / shards
-    exchange = Message("matrices all-to-all", "all-to-all", "shard", sent)
+    exchange = Message("Muon all-to-all", "all-to-all", "shard", sent)
     exchanges = (exchange,) * (shards > 1)
     yield from exchanges
     for (m, n), count in matrices.items():

@@ -89,7 +89,7 @@ class ParameterServers(WholeReplicas):
     rank: int = 0
 
     name: ClassVar[str] = "parameter-server"
-    sums_otherwise: ClassVar[str] = "servers add the gradients"
+    sums_otherwise: ClassVar[str] = "parameter servers sum the gradients"
     updates_on_devices: ClassVar[bool] = False
 
     def passes(self, step: Step, rank: int) -> WholePasses | PulledPasses:

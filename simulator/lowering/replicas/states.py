@@ -144,7 +144,7 @@ def host_update(plan: Plan, parameters: Count) -> HostTask:
     training = plan.training
     moved = optimizer_traffic(training.optimizer, "fp32", "fp32", training.history)
     return HostTask(
-        "update on the host",
+        "CPU optimizer step",
         "update",
         sent=element_bytes(training.gradient_precision) * parameters,
         received=element_bytes(training.precision) * parameters,

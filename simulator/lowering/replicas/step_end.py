@@ -66,7 +66,7 @@ def emit_gradient_sync(
             for layer in low.stage.layers
         )
         size = _reduced_bytes(scheme, plan, replicated)
-        items.append(Message("norm gradients", "all-reduce", "tensor", size))
+        items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
     items += scheme.late_messages(mine)
     body = Body(f"gradients of rank {rank}", "message", tuple(items))
     after = (*last_gradients(step.rows[rank]).values(), *summed)
@@ -81,7 +81,9 @@ def emit_copies(emitter: Emitter, scheme: Scheme, step: Step) -> None:
         held = held_by_zero(stages_of(step.stages, first))
         size = _reduced_bytes(scheme, step.plan, held)
         message = Message("copies", "all-reduce", "pipeline", size, (first, second))
-        body = Body(f"copies on ranks {first} and {second}", "message", (message,))
+        body = Body(
+            f"tied weights of ranks {first} and {second}", "message", (message,)
+        )
         after = tuple(("gradients", rank) for rank in pair)
         emitter.emit(("copies", pair), Draft("copies", pair, "data", body, after))
         emitter.between_ranks.append(("copies", pair))
@@ -142,9 +144,11 @@ def emit_gradient_norm(emitter: Emitter, scheme: Scheme, plan: Plan) -> None:
 def _emit_norm_of_parts(emitter: Emitter, rank: int) -> Hashable:
     """Emit the norm of a rank's gradients over the ranks that have parts of them."""
     message = Message("gradient norm", "all-reduce", "shard", NORM_BYTES)
-    body = emitter.body("norm of parts", "norm of parts", "message", message)
-    key, after = ("norm of parts", rank), _before_optimizer(emitter, rank)
-    emitter.emit(key, Draft("norm of parts", (rank,), "compute", body, after))
+    body = emitter.body(
+        "sharded gradient norm", "sharded gradient norm", "message", message
+    )
+    key, after = ("sharded gradient norm", rank), _before_optimizer(emitter, rank)
+    emitter.emit(key, Draft("sharded gradient norm", (rank,), "compute", body, after))
     return key
 
 

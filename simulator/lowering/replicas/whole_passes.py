@@ -103,7 +103,7 @@ class WholePasses(NamedTuple):
         if not self.is_plain:
             body, again = backward_of(emitter, self.step.plan, lowered, action)
             if again is not None:
-                early = Draft(f"{action} again", (self.rank,), "compute", again)
+                early = Draft(f"{action} recomputed", (self.rank,), "compute", again)
                 emitter.emit(("again", action), early)
         draft = Draft(str(action), (self.rank,), "compute", body, after, waits)
         emitter.emit(action, draft)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.doubts import collective_doubts
 from rehearsal.simulator.output.reporting.network import network_lines
+from rehearsal.simulator.output.reporting.sources import profile_bases
 from rehearsal.simulator.output.reporting.summary import interval_name
 from rehearsal.simulator.output.reporting.terms import counted
 from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
@@ -51,8 +52,6 @@ def collective_report(result: CollectiveResult) -> str:
         links = busiest_of(builder.router, network.link_bytes, result.time_s, 3)
         about = network_lines(builder, approximate, links)
         lines += ["", *(f"  {line}" for line in about)]
-    name = result.profile.name
-    # A derived profile's basis starts with those of its parents.
-    own_basis = result.profile.basis.rpartition(f"; {name}: ")[2]
-    lines += ["", f"  calibration: profile {name}, {own_basis}"]
+    name, basis = profile_bases(result.profile)[0]
+    lines += ["", f"  calibration: profile {name}, {basis}"]
     return "\n".join(lines) + "\n"

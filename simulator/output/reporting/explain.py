@@ -56,6 +56,7 @@ class _Basis(NamedTuple):
 
 
 LEGEND = "F forward, I input gradient, W weight gradient"
+_SYMBOLS = "T time, S bytes, F FLOPs, α latency, m n k GEMM dimensions"
 
 _HOST = _Basis(
     "the device idles until the CPU launches the next kernel",
@@ -174,7 +175,8 @@ def footnotes(parts: list[Contribution]) -> tuple[list[str], list[str]]:
     formulas = [f"{part.formula}  [{part.source}]" for part in parts]
     distinct = list(dict.fromkeys(formulas))
     marks = [f"[{distinct.index(formula) + 1}]" for formula in formulas]
-    return marks, [f"[{number}] {text}" for number, text in enumerate(distinct, 1)]
+    notes = [f"[{number}] {text}" for number, text in enumerate(distinct, 1)]
+    return marks, [*notes, f"symbols: {_SYMBOLS}"]
 
 
 def _totals(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from rehearsal.simulator.output.reporting.explain import contributions
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.topologies.profile import Profile
 
 
 def sources(result: Prediction) -> str:
@@ -13,16 +14,30 @@ def sources(result: Prediction) -> str:
     formulas = sorted({part.source for part in contributions(result)})
     cost = result.cost
     rates = [cost.price_source, cost.carbon_source] if cost else []
+    links = {"intra-node": cluster.fabric, "inter-node": cluster.network}
     lines = [
         f"device {cluster.device.name}: {cluster.device.source}",
-        f"intra-node link {cluster.fabric.name}: {cluster.fabric.source}",
-        f"inter-node link {cluster.network.name}: {cluster.network.source}",
-        f"profile {profile.name}: {profile.basis}",
+        *(
+            f"{where} link {link.name}: {link.source}"
+            for where, link in links.items()
+            if link.name != "none"
+        ),
+        *(f"profile {name}: {basis}" for name, basis in profile_bases(profile)),
         f"interval: {_interval_source(result)}",
         *(f"formula: {source}" for source in formulas),
         *(f"price or carbon intensity: {source}" for source in rates if source),
     ]
     return "\n".join(lines) + "\n"
+
+
+def profile_bases(profile: Profile) -> list[tuple[str, str]]:
+    """Name and own basis of a profile, then of each one that it inherits from."""
+    rest, found = profile.basis, []
+    for name in (profile.name, *reversed(profile.bases)):
+        # A derived profile appends its name and basis to its parent's.
+        rest, _, own = rest.rpartition(f"; {name}: ")
+        found.append((name, own))
+    return found
 
 
 def _interval_source(result: Prediction) -> str:

@@ -26,19 +26,19 @@ def _machines(plan: Plan) -> Iterator[_Reason]:
     """Reasons in the cluster, and in how replicas agree."""
     cluster, sums = plan.cluster, plan.synchronization
     yield sums.scheme != "all-reduce", sums.scheme
-    yield sums.compression is not None, "compressed gradients"
-    yield cluster.is_uneven, "nodes that are unlike"
-    yield cluster.shared_cores, "devices that share cores"
+    yield sums.compression is not None, "gradient compression"
+    yield cluster.is_uneven, "heterogeneous nodes"
+    yield cluster.shared_cores, "shared CPU cores (shared_cores)"
     if cluster.network and cluster.nodes > 1:
         topology = cluster.network.topology
-        yield topology != "switch", f"a {topology}"
+        yield topology != "switch", f"a {topology} topology"
 
 
 def _training(plan: Plan) -> Iterator[_Reason]:
     training = plan.training
     yield plan.stage_times, "stage_times"
-    yield plan.model.adapter_rank, "adapters"
-    yield training.offload, "updates on the host"
+    yield plan.model.adapter_rank, "LoRA"
+    yield training.offload, "optimizer offload"
     yield training.optimizer == "muon", "muon"
     yield training.gradient_copies, "gradient_copies"
     yield training.scale_group != "none", "scale_group"
@@ -46,20 +46,20 @@ def _training(plan: Plan) -> Iterator[_Reason]:
 
 def _passes(plan: Plan) -> Iterator[_Reason]:
     mesh = plan.parallelism
-    yield mesh.layers, "choices of single layers"
+    yield mesh.layers, "per-layer settings"
     yield mesh.async_tensor, "async_tensor"
     yield mesh.overlap_passes, "overlap_passes"
     yield mesh.recompute_early, "recompute_early"
     yield not mesh.recompute_all, "recompute_all = false"
-    yield mesh.expert_tensor == 1, "whole experts (expert_tensor = 1)"
+    yield mesh.expert_tensor == 1, "expert_tensor = 1"
     yield mesh.expert_neighbours > 1, "expert_neighbours"
 
 
 def _pipeline(plan: Plan) -> Iterator[_Reason]:
     mesh = plan.parallelism
     is_even = mesh.stages is None and mesh.balance == "layers"
-    yield not is_even, "stages that are not equal"
-    yield mesh.order != "tensor-data-pipeline", "stages side by side (order)"
+    yield not is_even, "uneven pipeline stages"
+    yield mesh.order != "tensor-data-pipeline", "a non-default rank order"
     yield mesh.overlap_sends, "overlap_sends"
     yield SCHEDULES[mesh.schedule].has_parts, f"the {mesh.schedule} schedule"
 
@@ -68,10 +68,10 @@ def _replicas(plan: Plan) -> Iterator[_Reason]:
     mesh = plan.parallelism
     if not mesh.zero:
         return
-    yield mesh.shard != mesh.replicas, "states that some of the replicas divide (shard)"
+    yield mesh.shard != mesh.replicas, "hybrid sharding (shard)"
     yield mesh.overlap_gather, "overlap_gather"
     yield mesh.sum_whole, "sum_whole"
     if mesh.zero == 3:
-        yield mesh.prefetch != 1, "a prefetch other than 1"
+        yield mesh.prefetch != 1, "a prefetch depth other than 1"
         yield not mesh.reshard, "reshard = false"
-        yield mesh.gather != "layer", "weights gathered one by one (gather)"
+        yield mesh.gather != "layer", "per-parameter all-gathers (gather)"

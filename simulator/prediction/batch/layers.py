@@ -168,7 +168,7 @@ def _parts(model: Model, role: str) -> list[Layer]:
     if role != "block":
         return layers
     if len({id(layer) for layer in layers}) != 1:
-        raise ValueError("the batch engine takes models with equal blocks only")
+        raise ValueError("no closed form for a model whose blocks differ")
     return layers[:1]
 
 

@@ -122,9 +122,7 @@ def run_cost(plan: Plan, step_time: Seconds) -> RunCost:
     if time > _NEVER:
         often = format_duration(risk.mean_time)
         between = format_duration(chosen * step_time + risk.pause)
-        problem = (
-            f"a failure every {often}, and {between} from checkpoint to checkpoint"
-        )
+        problem = f"failures occur every {often}, but checkpoints are {between} apart"
         raise Infeasible(f"the run never ends: {problem}")
     nodes = plan.cluster.nodes + run.spares
     hours = number_in(time, "h") * nodes * plan.cluster.devices_per_node

@@ -127,7 +127,7 @@ def run(
     for way in ways:
         carried += calls * way.traffic.bytes_on_links()
     approximate = (
-        approximation(f"{way.row.pattern} by {way.row.name}", way.traffic)
+        approximation(f"{way.row.name} {way.row.pattern}", way.traffic)
         for way in ways
         if not way.traffic.is_exact
     )

@@ -132,7 +132,7 @@ def _part(
     try:
         chosen = choose(pattern, size, members, allowed)
     except ValueError as error:
-        remedy = "leave it out, and the fastest is taken"
+        remedy = "remove the key to use the fastest protocol"
         raise PlanError([Fault("collective.protocol", str(error), remedy)]) from None
     row = TABLE[pattern, chosen.algorithm]
     return CollectivePart(

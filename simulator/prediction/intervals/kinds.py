@@ -29,16 +29,16 @@ Kind = Literal[
 ]
 
 WORDS: Mapping[Kind, str] = {
-    "measured-step": "steps from the measured step of a device",
-    "measured-device": "steps with measured kernels",
-    "other-hardware": "steps whose kernels or links were not measured",
-    "early-device": "steps on devices of before 2016",
-    "collective": "collectives within a node",
-    "collective-nodes": "collectives over several nodes",
-    "assumed": "steps of workers apart, or on shared links",
-    "profile": "steps with a profile that says its own errors",
+    "measured-step": "training steps whose single-GPU time is given",
+    "measured-device": "training steps on calibrated hardware",
+    "other-hardware": "training steps with uncalibrated kernels or links",
+    "early-device": "training steps on pre-2016 GPUs",
+    "collective": "intra-node collectives",
+    "collective-nodes": "inter-node collectives",
+    "assumed": "asynchronous or heterogeneous training, or topology graphs",
+    "profile": "training steps whose profile states its own error range",
 }
-"""What is of a kind, in words."""
+"""Description of each kind."""
 
 _REMOTE = frozenset({"infiniband", "rdma"})
 """Kinds of links on which libraries take alike beside the data sheet."""

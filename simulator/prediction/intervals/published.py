@@ -103,8 +103,8 @@ def parse(content: Mapping[str, Any]) -> Published:
     """
     if content.get("format") != FORMAT:
         raise ValueError(
-            f"format {content.get('format')} of {FILE.name} is not {FORMAT}: write it"
-            " anew with `python -m rehearsal.calibration.scoring.intervals`"
+            f"format {content.get('format')} of {FILE.name} is not {FORMAT}: rewrite"
+            " it with `python -m rehearsal.calibration.scoring.intervals`"
         )
     kinds = content["kinds"]
     return Published(

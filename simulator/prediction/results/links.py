@@ -112,7 +112,7 @@ def network_json(
 def approximate_of(builder: TrafficBuilder) -> list[str]:
     """Collectives of a step that are not exact, with the reason."""
     return [
-        approximation(f"{kind.described} by {kind.algorithm}", traffic)
+        approximation(f"{kind.described}, algorithm {kind.algorithm}", traffic)
         for kind, traffic in builder.chosen.items()
         if not traffic.is_exact
     ]
@@ -126,7 +126,7 @@ def approximation(collective: str, traffic: Traffic) -> str:
         traffic: of it, timed round by round.
     """
     number = traffic.rounds.num_messages
-    return f"{collective}: {number} messages, so every round waits for all of the last"
+    return f"{collective}: {number:,} messages, timed with a barrier after each round"
 
 
 def routed_workload(result: Prediction) -> RoutedWorkload:

@@ -30,28 +30,32 @@ def search_faults(sections: Mapping[str, Section | str]) -> list[Fault]:
 def _cluster_faults(cluster: ClusterSection) -> Iterator[Fault]:
     for name in ("stragglers", "jitter", "pauses", "background"):
         if getattr(cluster, name):
-            problem = "changes nothing in a similarity search"
-            yield Fault(f"cluster.{name}", problem, "leave it out")
+            problem = "has no effect on a similarity search"
+            yield Fault(f"cluster.{name}", problem, "remove it")
     if cluster.has_graph:
-        problem = "a similarity search has switches between its devices"
-        yield Fault("cluster.network.topology", problem, "leave it out")
+        problem = "a similarity search does not support topology graphs"
+        yield Fault("cluster.network.topology", problem, "remove it")
 
 
 def _index_faults(search: SimilaritySearchSection) -> Iterator[Fault]:
     key = "similarity_search"
     if search.probes > search.cells:
-        problem = f"{search.probes:,} of {search.cells:,} cells"
-        yield Fault(f"{key}.probes", problem, "probe no more than there are")
+        problem = f"{search.probes:,} probes exceed the {search.cells:,} cells"
+        yield Fault(f"{key}.probes", problem, "use at most one probe per cell")
     if search.dimension % search.code_bytes:
-        problem = f"{search.dimension} dimensions have no {search.code_bytes} parts"
-        remedy = "write a divisor of similarity_search.dimension"
+        problem = (
+            f"{search.code_bytes} does not divide the dimension {search.dimension}"
+        )
+        remedy = "use a divisor of similarity_search.dimension"
         yield Fault(f"{key}.code_bytes", problem, remedy)
     if search.multi_index and isqrt(search.cells) ** 2 != search.cells:
-        problem = f"{search.cells:,} cells are no pairs of as many centroids"
-        yield Fault(f"{key}.cells", problem, f"such as {isqrt(search.cells) ** 2}")
+        problem = f"a multi-index needs a square number of cells, not {search.cells:,}"
+        yield Fault(
+            f"{key}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}"
+        )
     if search.k > search.vectors:
-        problem = f"{search.k:,} neighbours among {search.vectors:,.0f} vectors"
-        yield Fault(f"{key}.k", problem, "ask for no more than there are")
+        problem = f"{search.k:,} neighbours exceed the {search.vectors:,.0f} vectors"
+        yield Fault(f"{key}.k", problem, "use at most similarity_search.vectors")
 
 
 def _shard_faults(
@@ -59,6 +63,6 @@ def _shard_faults(
 ) -> Iterator[Fault]:
     devices = cluster.num_devices
     if search.shards and devices % search.shards:
-        problem = f"{devices} devices are no whole copies of {search.shards}"
-        remedy = "write a divisor of the number of devices"
+        problem = f"{search.shards} shards do not divide {devices} devices"
+        remedy = "use a divisor of the number of devices"
         yield Fault("similarity_search.shards", problem, remedy)

@@ -99,7 +99,7 @@ def prepare(
         ValueError: its workers are apart or unlike, so that no one step is its own.
     """
     if plan.is_run:
-        raise ValueError("workers that are apart or unlike have no step in common")
+        raise ValueError("asynchronous or heterogeneous workers have no common step")
     base = arrange(plan, profile)
     return priced(base, is_folded=is_folded, seed=seed, place=place)
 

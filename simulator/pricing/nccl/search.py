@@ -85,15 +85,15 @@ class Place(NamedTuple):
 def lasting(estimate: Estimate, size: Bytes, place: Place) -> Seconds:
     """Return how long a collective takes on links to which nobody fitted it.
 
-    T = 1.4 λ + S / (f B) · what adapters say ÷ what they carry, and what a plug-in adds
+    T = 1.4 λ + S / (f B) · nominal / achieved NIC bandwidth + plug-in overhead
 
     Args:
         estimate: what NCCL expects.
         size: S [B].
         place: of the group.
 
-    Source: 16 A100 of two nodes need 93 us for 8 B around a ring, for which NCCL
-        expects 68 (NVIDIA/nccl, issue 812).
+    Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
+        expects 68 us (NVIDIA/nccl, issue 812).
     """
     sending = estimate.sending(size) * where(place.num_nodes > 1, place.slower, 1)
     longer = estimate.crossings * place.moved

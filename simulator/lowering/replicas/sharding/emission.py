@@ -282,7 +282,7 @@ class ShardedPasses:
         """Emit the kernels that make all sums as wide as the gradients."""
         key = ("compression", self.rank, self.place)
         works = tuple(work for each in self.narrow.values() for work in each)
-        body = Body(f"sums of rank {self.rank}", "step", works)
+        body = Body(f"gradient cast of rank {self.rank}", "step", works)
         after = tuple(self.ends.values())
         draft = Draft("compression", (self.rank,), "compute", body, after)
         emitter.emit(key, draft)

@@ -80,7 +80,7 @@ def casting(rule: Sharding, unit: Unit) -> tuple[Work, ...]:
     if rule.sent == rule.gradient:
         return ()
     size = (rule.gradient + rule.sent) * unit.parameters
-    return (memory_work("cast of gradients", size),)
+    return (memory_work("gradient cast", size),)
 
 
 @_once
@@ -91,7 +91,7 @@ def casting_back(rule: Sharding, unit: Unit) -> tuple[Work, ...]:
     own = _dense(unit) / rule.shards + unit.experts / rule.expert_shards
     is_whole = unit.stage == 0 or rule.sums_whole
     size = (rule.gradient + rule.sent) * (unit.parameters if is_whole else own)
-    return (memory_work("gradients restored", size),)
+    return (memory_work("gradient cast back", size),)
 
 
 def copying_out(rule: Sharding, unit: Unit) -> Work:
