@@ -22,41 +22,39 @@ _INTRODUCTION = """\
 `simulate score --markdown` writes this page. The errors are those of today's model,
 after tuning; [accuracy](accuracy.md#first-try) has the first-try figure.
 
-* An error is predicted / measured - 1, by the {engine} engine. Median, mean and p90 \
-(nine in ten are smaller) are of its size, the bias is its signed mean.
-* "Fast" is a prediction that takes less time than was measured, "slow" one that takes \
-more.
-* Errors are over rows that no constant was fitted on.
-* "From one device" means that the measured step of one device goes in \
-(`[device_step]`), and scaling comes out.
-* The files are in `calibration/published/`. `simulate score` with one names its worst \
-rows; the file itself says what its source leaves open, and which rows are left out.
+* An error is predicted / measured - 1 of the quantity that the source reports, with \
+the {engine} engine. An optimistic prediction has a negative error for a time and a \
+positive error for a throughput.
+* Median, mean and p90 are of absolute errors. The bias is the mean signed error.
+* Rows that a constant was fitted on are excluded.
+* "From one device" means that the measured single-device step is an input \
+(`[device_step]`), so only the scaling is predicted.
+* The files are in `calibration/published/`. `simulate score FILE` lists the worst \
+rows. Each file's notes give its assumptions, its excluded rows and the suspected \
+causes of its errors.
 """
 _SECTIONS = {
     "nothing": (
         "Plans written before the first score",
         """\
-Plans were corrected afterwards only by what the sources say. Some rows were left out \
-after a first score, for reasons that their files tell.""",
+Later corrections to these plans only follow their sources. Some rows were excluded \
+after the first score; their files give the reasons.""",
     ),
     "settings": (
         "Settings chosen with the errors visible",
-        "The form of the model was not chosen on these.",
+        "These tables did not influence the structure of the model.",
     ),
     "form": (
         "Model structure chosen on these tables",
-        "Rows that constants were fitted on are left out of the errors all the same.",
+        "These tables influenced which effects the model has.",
     ),
-    "": ("Not said what was seen", "Their files lack `seen` in `[meta]`."),
+    "": ("Use in tuning not stated", "Their files lack `seen` in `[meta]`."),
     "composed": (
-        "Composed: times put together from parts, not measured as wholes",
-        "They are in no fit, and in no figure of another page.",
+        "Composed: times summed from separately measured parts",
+        "These tables are in no fit and in no summary figure.",
     ),
 }
 """Heading and first line of the files with each value of `seen`, and of composed."""
-
-_PACE, _AMOUNT = ("fast", "slow"), ("more", "less")
-"""What a prediction above and below is called; a time above is slow."""
 
 _ERRORS = ("rows", "median", "mean", "p90", "worst", "bias")
 
@@ -66,7 +64,7 @@ def report_markdown(report: ScoreReport) -> str:
     parts = [_INTRODUCTION.format(engine=report.engine)]
     for seen, (title, remark) in _SECTIONS.items():
         rows = [_cells(score) for score in report.files if _section_of(score) == seen]
-        heading = ("measurements", "file", *_ERRORS, "fitted or chosen on them")
+        heading = ("measurements", "file", *_ERRORS, "quantity", "tuned on this table")
         parts += _section(title, remark, heading, rows)
     parts += _section(
         "Memory and other quantities of these rows",
@@ -76,7 +74,7 @@ def report_markdown(report: ScoreReport) -> str:
     )
     parts += _section(
         "Other predictors on the same measurements",
-        "Those with a source elsewhere may cover more rows of it than are scored here.",
+        "A figure quoted from another source may cover more rows than are scored here.",
         ("file", "predictor", "rows", "mean", "figure from"),
         [row for score in report.files for row in _baseline_cells(score)],
     )
@@ -107,19 +105,12 @@ def _cells(score: FileScore) -> list[str]:
     file = score.file
     title = f"[{file.title}]({file.url})" if file.url else file.title
     compared = [row.main for row in score.rows if row.main and not row.row.is_fit]
-    ahead = [
-        -main.error if main.quantity.endswith("_time_s") else main.error
-        for main in compared
-    ]
-    is_amount = any(
-        main.quantity.endswith("_bytes") or main.quantity.startswith("staleness")
-        for main in compared
-    )
-    words = _AMOUNT if is_amount else _PACE
+    errors = _error_cells(score.errors, [main.error for main in compared])
+    quantity = ", ".join(sorted({f"`{main.quantity}`" for main in compared})) or "–"
     num_fitted = sum(row.row.is_fit for row in score.rows)
     fitted = f"{num_fitted} row{'s' * (num_fitted != 1)}" if num_fitted else ""
     chosen = ": ".join(filter(None, (fitted, file.chosen))) or "–"
-    return [title, _name(score), *_error_cells(score.errors, ahead, words), chosen]
+    return [title, _name(score), *errors, quantity, chosen]
 
 
 def _other_cells(score: FileScore) -> Iterator[list[str]]:
@@ -130,7 +121,7 @@ def _other_cells(score: FileScore) -> Iterator[list[str]]:
             for other in row.others
             if other.quantity == quantity and not row.row.is_fit
         ]
-        yield [_name(score), f"`{quantity}`", *_error_cells(errors, signed, _AMOUNT)]
+        yield [_name(score), f"`{quantity}`", *_error_cells(errors, signed)]
 
 
 def _baseline_cells(score: FileScore) -> Iterator[list[str]]:
@@ -145,15 +136,13 @@ def _name(score: FileScore) -> str:
     return f"`{Path(score.file.path).stem}`"
 
 
-def _error_cells(
-    errors: Errors | None, signed: Sequence[float], words: tuple[str, str]
-) -> list[str]:
-    """Cells of `_ERRORS`; `signed` are the same errors, and `words` say their signs."""
+def _error_cells(errors: Errors | None, signed: Sequence[float]) -> list[str]:
+    """Cells of `_ERRORS`; `signed` has the same errors with their signs."""
     if errors is None:
         return ["0", *["–"] * (len(_ERRORS) - 1)]
     sizes = map(_percent, (errors.median, errors.mape, errors.p90))
     ends = (max(signed, key=abs), fmean(signed))
-    directed = [f"{_percent(abs(error))} {words[error <= 0]}" for error in ends]
+    directed = [f"{100 * error:+.1f} %" for error in ends]
     return [str(errors.rows), *sizes, *directed]
 
 

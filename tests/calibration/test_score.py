@@ -247,23 +247,20 @@ def test_gpt_flop_of_the_baseline_are_the_papers():
     assert flop == pytest.approx(paper)
 
 
-def test_markdown_has_a_line_a_file_with_errors_in_words(score, truth):
+def test_markdown_has_a_line_a_file_with_signed_errors(score, truth):
     time = truth.step_time_s
     report = score(
         row("twice", "step_time_s", time / 2) + row("half", "step_time_s", time * 2)
     )
     (line,) = [x for x in report.markdown().splitlines() if "`hand`" in x]
     cells = [cell.strip() for cell in line.strip("|").split("|")]
-    figures = ["2", "75.0 %", "75.0 %", "95.0 %", "100.0 % slow", "25.0 % slow", "–"]
-    assert cells[2:] == figures
+    figures = ["2", "75.0 %", "75.0 %", "95.0 %", "+100.0 %", "+25.0 %"]
+    assert cells[2:] == [*figures, "`step_time_s`", "–"]
 
 
-def test_a_rate_above_and_a_time_below_are_both_fast(score, truth):
-    report = score(
-        row("a", "samples_per_s", truth.samples_per_s / 2)
-        + row("b", "step_time_s", truth.step_time_s * 2)
-    )
-    assert "| 100.0 % fast | 75.0 % fast |" in report.markdown()
+def test_an_optimistic_throughput_has_a_positive_error(score, truth):
+    report = score(row("a", "samples_per_s", truth.samples_per_s / 2))
+    assert "| +100.0 % | +100.0 % | `samples_per_s` |" in report.markdown()
 
 
 def test_json_has_the_promised_form(score, truth):
