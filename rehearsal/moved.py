@@ -21,6 +21,7 @@ _SIMULATOR = {
     "learning": "analyses.learning",
     "mapping": "engines.mapping",
     "memory": "prediction.memory",
+    "memory.micro_batch": "prediction.defaults",
     "mesh": "primitives.mesh",
     "network": "engines.network",
     "page": "output.page",

@@ -64,7 +64,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         return
     _check_pictures(loaded, plot, plot_network)
     from rehearsal.simulator.output.reporting.notes import plan_notes
-    from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+    from rehearsal.simulator.prediction.defaults import with_micro_batches
 
     loaded = with_micro_batches(loaded)
     notes = plan_notes(loaded, engine, seed)

@@ -25,7 +25,7 @@ from rehearsal.simulator.engines.shared_network import (
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.step.job import Job, job_graph, prepare
 from rehearsal.topologies.graphs import CutError
 from rehearsal.topologies.machine import Machine

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.results.of_step import predict_step
 from rehearsal.simulator.prediction.results.prediction import (
     ENGINES,

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from rehearsal import Plan, compare, simulate
-from rehearsal.simulator.prediction.memory.micro_batch import automatic_values
+from rehearsal.simulator.prediction.defaults import automatic_values
 
 SHEET = """name = "card"
 memory = "{} GiB"

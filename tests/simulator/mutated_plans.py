@@ -26,7 +26,7 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
 )
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.result import predict_search
 

@@ -6,7 +6,7 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.notes import plan_notes
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 
 GPT = {"family": "gpt", "sequence_length": 2048, "vocabulary": 51200}
 HDR = {"network": {"link": "infiniband-hdr"}}

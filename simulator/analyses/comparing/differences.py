@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.micro_batch import (
+from rehearsal.simulator.prediction.defaults import (
     automatic_values,
     with_micro_batches,
 )

@@ -20,7 +20,7 @@ from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import builtin
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.runs.history import History
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 from rehearsal.simulator.prediction.runs.setting import Setting

@@ -27,7 +27,7 @@ from rehearsal.simulator.analyses.search.split import Split, split_of
 from rehearsal.simulator.analyses.search.whole_run import is_within, nearest
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import builtin
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.points import Point, described
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question

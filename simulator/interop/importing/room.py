@@ -9,7 +9,7 @@ from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.machine import connect
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.micro_batch import fits
+from rehearsal.simulator.prediction.defaults import fits
 
 _SMALLER = ("gpt2-medium", "gpt2", "bert-base")
 _MOST_DOUBLINGS = 7

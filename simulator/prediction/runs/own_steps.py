@@ -22,7 +22,7 @@ from rehearsal.simulator.planning.node_devices import (
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.workers import Workers
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.results.of_step import predict_step, simulate_job
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.runs.step_times import own_time

@@ -13,9 +13,9 @@ from rehearsal.simulator.planning.node_devices import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.workers import threads_on, workers_on
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.intervals.published import step_interval
 from rehearsal.simulator.prediction.memory.devices import DevicePeak, fullest_device
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
 from rehearsal.simulator.prediction.memory.parts import Peak
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction

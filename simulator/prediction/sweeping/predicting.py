@@ -12,7 +12,7 @@ from rehearsal.simulator.errors import Fault, PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
 from rehearsal.simulator.planning.text.overrides import overridden, overrides_from
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.cores import Cores
