@@ -58,9 +58,12 @@ def with_adapters(
     adapted = replace(model, layers=tuple(layers[layer] for layer in model.layers))
     if model.attention == "none" or not adapted.parameters:
         raise ValueError(
-            f"adapter_rank: adapters are for transformers, not {model.name}"
+            (f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
             if matrices == "all"
-            else f"adapter_matrices: {model.name} has no such matrix"
+            else (
+                f"adapter_matrices: {model.name} has no such linear layer for LoRA to"
+                " target"
+            )
         )
     return adapted
 

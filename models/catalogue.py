@@ -102,7 +102,7 @@ def build(name: str, overrides: Mapping[str, object] | None = None) -> Model:
     family = changes.pop("family", name if name in FAMILIES else None)
     if family is not None:
         if is_published(name):
-            raise ValueError(f"family: {name} is a published model; leave family out")
+            raise ValueError(f"family: {name} is a catalogue model; remove family")
         return _free(name, family, changes)
     if name in _TRANSFORMERS:
         shape = replaced_shape(name, _TRANSFORMERS[name].shape, changes)
@@ -138,24 +138,24 @@ def _with_kernels(model: Model, kernels: object) -> Model:
     if model.family == "lstm":
         if kernels not in CELL_KERNELS:
             known = ", ".join(CELL_KERNELS)
-            raise ValueError(f"kernels: a recurrent network takes {known}")
+            raise ValueError(f"kernels: recurrent models support {known}")
         return with_cells(model, kernels)
     if model.family == "recommendation":
         if kernels != "library":
-            raise ValueError("kernels: a recommendation model takes library")
+            raise ValueError("kernels: recommendation models support only library")
         return with_own_kernel(model)
     if model.family != "convolutional":
-        raise ValueError(f"kernels: {model.name} has no choice of kernels")
+        raise ValueError(f"kernels: does not apply to {model.name}")
     if kernels not in NORM_KERNELS:
         known = ", ".join(NORM_KERNELS)
-        raise ValueError(f"kernels: a convolutional network takes {known}")
+        raise ValueError(f"kernels: convolutional models support {known}")
     return with_joined_norms(model, kernels)
 
 
 def _free(name: str, family: object, changes: dict[str, object]) -> Model:
     """A model of `family` whose dimensions are all in `changes`."""
     if family not in FAMILIES:
-        raise ValueError(f"family: {family!r} is none of {', '.join(FAMILIES)}")
+        raise ValueError(f"family: {family!r} is not one of {', '.join(FAMILIES)}")
     if family == "mlp":
         refuse_unknown("mlp", changes, allowed=MLP_KEYS)
         require("mlp", changes, MLP_KEYS)
@@ -180,6 +180,6 @@ def _widths(value: object) -> tuple[int, ...]:
 
 def _unknown(name: str) -> str:
     known = (*names(), *FAMILIES)
-    near = get_close_matches(name, known, n=3, cutoff=0.5)
+    near = get_close_matches(name, known, n=3, cutoff=0.7)
     hint = f"nearest: {', '.join(near)}" if near else f"known: {', '.join(known)}"
-    return f"model: {name!r} is unknown; {hint}"
+    return f"model: unknown model {name!r}; {hint}"

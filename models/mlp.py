@@ -48,7 +48,9 @@ def mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Model:
 
 def _check(widths: Sequence[int]) -> None:
     if len(widths) < 2:
-        raise ValueError(f"widths: {list(widths)} are fewer than an input and a layer")
+        raise ValueError(
+            f"widths: {list(widths)} needs at least an input and an output width"
+        )
     for position, width in enumerate(widths):
         if width < 1:
             raise ValueError(f"widths: {width} at position {position} is below 1")

@@ -40,8 +40,14 @@ _INCEPTION = "Szegedy et al., arXiv:1512.00567, as in torchvision"
 _NO_AUXILIARY = "without the auxiliary heads"
 _UNET = "kakaobrain/torchgpipe benchmarks/models/unet, images of 192 x 192"
 _AMOEBANET = "kakaobrain/torchgpipe benchmarks/models/amoebanet, after arXiv:1802.01548"
-_COATES = "Coates et al., ICML 2013: weights and GPUs from memory, geometry ours"
-_ZAREMBA = "Zaremba et al., arXiv:1409.2329 (from memory), two biases as in PyTorch"
+_COATES = (
+    "Coates et al., ICML 2013: parameter and GPU counts not checked against the paper,"
+    " layer shapes assumed"
+)
+_ZAREMBA = (
+    "Zaremba et al., arXiv:1409.2329 (not checked against the paper), two biases as in"
+    " PyTorch"
+)
 _PADDLE = "PaddlePaddle benchmark/paddle/rnn/rnn.py; biases as in PyTorch"
 
 # U-Net (B, C) and AmoebaNet-D (L, D) of torchgpipe's docs/benchmarks.rst; (18, 128) is
@@ -83,7 +89,10 @@ class Network(NamedTuple):
 
 
 NETWORKS: Mapping[str, Network] = {
-    "lenet-5": Network(lenet5, "LeCun et al., Proceedings of the IEEE, 1998 (memory)"),
+    "lenet-5": Network(
+        lenet5,
+        "LeCun et al., Proceedings of the IEEE, 1998 (not checked against the paper)",
+    ),
     "alexnet": Network(
         alexnet, "Krizhevsky, arXiv:1404.5997, as in torchvision", IMAGE_KEYS
     ),
@@ -129,7 +138,11 @@ NETWORKS: Mapping[str, Network] = {
         for layers, filters in _AMOEBANETS
     },
     "le2012": Network(
-        le2012, "Le et al., arXiv:1112.6209: fields and maps from memory, strides ours"
+        le2012,
+        (
+            "Le et al., arXiv:1112.6209: receptive fields and feature maps not checked"
+            " against the paper, strides assumed"
+        ),
     ),
     **{name: Network(partial(coates2013, name), _COATES) for name in COATES},
     **{
@@ -138,17 +151,23 @@ NETWORKS: Mapping[str, Network] = {
     },
     "dlrm-criteo-frequent": Network(
         partial(dlrm, "dlrm-criteo-frequent", CRITEO_FREQUENT),
-        "NVIDIA/DeepLearningExamples, PyTorch/Recommendation/DLRM, its small model:"
-        " that of dlrm-criteo-terabyte, with the values met at least 15 times",
+        (
+            "NVIDIA/DeepLearningExamples, PyTorch/Recommendation/DLRM, small model:"
+            " dlrm-criteo-terabyte with a frequency threshold of 15"
+        ),
     ),
     "dlrm-criteo-kaggle": Network(
         partial(dlrm, "dlrm-criteo-kaggle", CRITEO_KAGGLE),
-        "facebookresearch/dlrm bench/dlrm_s_criteo_kaggle.sh; its tables' sizes as"
-        " copied in public configurations",
+        (
+            "facebookresearch/dlrm bench/dlrm_s_criteo_kaggle.sh; embedding table"
+            " sizes from public configurations"
+        ),
     ),
     "dlrm-criteo-terabyte": Network(
         partial(dlrm, "dlrm-criteo-terabyte", CRITEO_TERABYTE),
-        "MLPerf's DLRM with one look-up a table: widths and tables as in public"
-        " torchrec_dlrm scripts",
+        (
+            "MLPerf DLRM with one lookup per embedding table; dimensions from public"
+            " torchrec_dlrm scripts"
+        ),
     ),
 }

@@ -15,9 +15,9 @@ def refuse_unknown(
     for key in changes:
         if key not in allowed:
             allowance = (
-                f"takes {', '.join(allowed)}" if allowed else "has fixed dimensions"
+                f"accepts {', '.join(allowed)}" if allowed else "has fixed dimensions"
             )
-            raise ValueError(f"{key}: no such override; {name} {allowance}")
+            raise ValueError(f"{key}: does not apply to this model; {name} {allowance}")
 
 
 def require(name: str, changes: Mapping[str, object], keys: Sequence[str]) -> None:
@@ -30,7 +30,7 @@ def require(name: str, changes: Mapping[str, object], keys: Sequence[str]) -> No
 def integer(key: str, value: object, *, least: int = 1) -> int:
     """The value, a whole number of `least` or more."""
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ValueError(f"{key}: {value!r} is not a whole number")  # noqa: TRY004
+        raise ValueError(f"{key}: {value!r} is not an integer")  # noqa: TRY004
     if value < least:
         raise ValueError(f"{key}: {value} is below {least}")
     return value

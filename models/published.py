@@ -17,11 +17,11 @@ _SC21 = "Narayanan et al., arXiv:2104.04473, table 1"
 _GPT3 = "Narayanan et al., arXiv:2104.04473, section 5.1 and table 2"
 _SELECTIVE = "Korthikanti et al., arXiv:2205.05198, table 3"
 _BERT = "google-research/bert README; counts the pooler and both pre-training heads"
-_LLAMA2 = "Llama 2; dimensions fixed by the published parameter counts"
+_LLAMA2 = "Llama 2; dimensions derived from the published parameter counts"
 _LLAMA3 = "pytorch/torchtitan llama3 configurations; published parameter counts"
-_MIXTRAL = "Mixtral's config.json on Hugging Face, as its dimensions are listed there"
+_MIXTRAL = "Mixtral's config.json on Hugging Face"
 _DEEPSEEK = "deepseek-ai/DeepSeek-V3 inference/configs; without multi-token prediction"
-_QWEN3 = "Qwen3's config.json on Hugging Face, as its dimensions are listed there"
+_QWEN3 = "Qwen3's config.json on Hugging Face"
 
 
 class Published(NamedTuple):

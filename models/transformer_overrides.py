@@ -95,14 +95,15 @@ def replaced_shape(
     dims = _checked(changes)
     if shape.has_encoder and dims.get("layers", shape.layers) != shape.layers:
         raise ValueError(
-            f"layers: {shape.layers} blocks belong to an encoder and a decoder; change"
-            " both numbers in the file"
+            f"layers: the {shape.layers} layers are split between an encoder and a"
+            " decoder; change both counts in the config file"
         )
     if "hidden" in dims and "feed_forward" not in dims:
         if shape.family == "llama" and dims["hidden"] != shape.hidden:
             raise ValueError(
-                f"feed_forward: {shape.feed_forward} belongs to hidden {shape.hidden}; "
-                f"give feed_forward with hidden {dims['hidden']}"
+                f"feed_forward: {shape.feed_forward} was chosen for hidden size"
+                f" {shape.hidden}; also set feed_forward when you change hidden to"
+                f" {dims['hidden']}"
             )
         if shape.family != "llama":
             dims["feed_forward"] = 4 * dims["hidden"]
@@ -123,7 +124,8 @@ def _widen_experts(shape: TransformerShape, dims: dict[str, Any]) -> None:
         dims.setdefault("expert_feed_forward", dims["feed_forward"])
     elif not dims.get("dense_layers", experts.dense_layers) and "hidden" not in dims:
         raise ValueError(
-            "feed_forward: every block has experts instead; change expert_feed_forward"
+            "feed_forward: has no effect, because every layer is an MoE layer; set"
+            " expert_feed_forward instead"
         )
 
 
@@ -138,7 +140,7 @@ def _value(key: str, value: object) -> object:
     if key == "kernels":
         if value not in get_args(Kernels):
             known = ", ".join(get_args(Kernels))
-            raise ValueError(f"kernels: a transformer takes {known}")
+            raise ValueError(f"kernels: transformers support {known}")
         return cast("Kernels", value)
     if key in {"dropout", "fused_loss", "padding_mask"}:
         return boolean(key, value)
@@ -156,8 +158,8 @@ def _changed(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
     if "padding_mask" in dims:
         if shape.traits.is_causal:
             raise ValueError(
-                "padding_mask: attention always masks here, as a token sees only those"
-                " before it; leave it out, or take family = bert"
+                "padding_mask: applies only to bidirectional attention, and this"
+                " model is causal; remove it, or use family = bert"
             )
         traits = dims.get("variant", shape.traits)
         has_mask = dims.pop("padding_mask")

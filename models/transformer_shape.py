@@ -91,7 +91,9 @@ class Experts:
         _refuse_below(self, ("experts", "top_k", "expert_feed_forward"), 1)
         _refuse_below(self, ("shared_experts", "dense_layers"), 0)
         if self.top_k > self.experts:
-            raise ValueError(f"top_k: {self.top_k} exceed the {self.experts} experts")
+            raise ValueError(
+                f"top_k: {self.top_k} exceeds the number of experts ({self.experts})"
+            )
         if not 0 < self.capacity_factor < float("inf"):
             raise ValueError(f"capacity_factor: {self.capacity_factor} is not positive")
 
@@ -272,18 +274,18 @@ class TransformerShape:
         """Refuse dimensions that no such network has."""
         if self.family not in get_args(Family):
             allowed = ", ".join(get_args(Family))
-            raise ValueError(f"family: {self.family!r} is none of {allowed}")
+            raise ValueError(f"family: {self.family!r} is not one of {allowed}")
         if self.attention not in get_args(Attention):
             allowed = ", ".join(get_args(Attention))
-            raise ValueError(f"attention: {self.attention!r} is none of {allowed}")
+            raise ValueError(f"attention: {self.attention!r} is not one of {allowed}")
         _refuse_below(self, _POSITIVE, 1)
         _refuse_below(self, ("head_width",), 0)
         self._check_heads()
         self._check_parts()
         if 0 < self.positions < self.sequence_length:
             raise ValueError(
-                f"sequence_length: {self.sequence_length} tokens exceed the "
-                f"{self.positions} rows of the learned position table"
+                f"sequence_length: {self.sequence_length} exceeds the"
+                f" {self.positions} learned position embeddings"
             )
 
     @property
@@ -309,31 +311,36 @@ class TransformerShape:
     def _check_heads(self) -> None:
         if not self.head_width and self.latent is None and self.hidden % self.heads:
             raise ValueError(
-                f"heads: {self.heads} do not divide hidden {self.hidden} "
-                f"({self.hidden} / {self.heads} = {self.hidden / self.heads:.4g} "
-                "features a head)"
+                f"heads: hidden size {self.hidden} is not divisible by {self.heads}"
+                " attention heads"
             )
         if self.heads % self.kv_heads:
             raise ValueError(
-                f"kv_heads: {self.kv_heads} do not divide heads {self.heads} "
-                f"({self.heads} / {self.kv_heads} = {self.heads / self.kv_heads:.4g} "
-                "heads a group)"
+                f"kv_heads: {self.heads} attention heads are not divisible by"
+                f" {self.kv_heads} key-value heads"
             )
 
     def _check_parts(self) -> None:
         if self.experts is not None and self.experts.dense_layers > self.layers:
             first = self.experts.dense_layers
-            raise ValueError(f"dense_layers: {first} exceed the {self.layers} layers")
+            raise ValueError(
+                f"dense_layers: {first} exceeds the number of layers ({self.layers})"
+            )
         if self.experts is not None and self.family != "llama":
-            raise ValueError(f"experts: a mixture of experts is not for {self.family}")
+            raise ValueError(
+                f"experts: MoE layers are not supported for the {self.family} family"
+            )
         if self.latent is None:
             return
         if not self.traits.is_rotary:
-            raise ValueError(f"kv_rank: latent attention is not for {self.family}")
+            raise ValueError(
+                "kv_rank: latent attention (MLA) is not supported for the"
+                f" {self.family} family"
+            )
         if self.kv_heads != self.heads:
             raise ValueError(
-                f"kv_heads: {self.kv_heads} of {self.heads} heads, but latent attention"
-                " has no grouped heads"
+                "kv_heads: latent attention (MLA) cannot be combined with GQA"
+                f" ({self.kv_heads} key-value heads for {self.heads} heads)"
             )
 
     @property

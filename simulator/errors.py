@@ -1,20 +1,20 @@
-"""The errors that a user can cause, each with the exit code of the command line.
+"""Exceptions that user input can cause, with their command-line exit codes.
 
-RehearsalError                 1   ours, unless one of these:
-├── PlanError                  2   the plan, or a request about it, is wrong
-├── UnrunnableError            2   a plan cannot be run so, or not here (`torch_engine`)
-├── UnknownFormat              2   a picture format that nobody draws (`plot/style.py`)
+RehearsalError                 1   base class; otherwise an internal error
+├── PlanError                  2   the plan or request is invalid
+├── UnrunnableError            2   the plan cannot be executed here (`torch_engine`)
+├── UnknownFormat              2   unsupported image format (`plot/style.py`)
 ├── Infeasible                 3   the plan is valid, but cannot run
-│   └── DeadlockError          3   its schedule can never finish (`engines/graph.py`)
-├── NoNetwork                  2   a drawing of a plan without a graph (`plot`)
-├── ExpectationFailed          4   a threshold or tolerance does not hold
-├── MissingOptional            5   something that is not installed is needed
-├── NoCluster                  5   nobody answers at an address (`sweeping/clusters.py`)
-├── Unavailable                5   there is no such device (`calibration/machine`)
+│   └── DeadlockError          3   its schedule deadlocks (`engines/graph.py`)
+├── NoNetwork                  2   the plan has no topology to draw (`plot`)
+├── ExpectationFailed          4   an assertion or tolerance failed
+├── MissingOptional            5   an optional dependency is not installed
+├── NoCluster                  5   Dask or Ray is unreachable (`sweeping/clusters.py`)
+├── Unavailable                5   the device is not available (`calibration/machine`)
 ├── EmulationUnavailable       5   the kernel or its tools cannot emulate a network
 └── EmulationError             1   an emulated network failed (`calibration/emulation`)
 
-A `PlanError` carries every `Fault` that was found, so that a file is mended in one go.
+A `PlanError` carries every `Fault` found, so that all can be fixed at once.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from typing_extensions import override
 
 
 class RehearsalError(Exception):
-    """The root: whatever is raised on purpose."""
+    """Base class of all exceptions that Rehearsal raises deliberately."""
 
     exit_code: ClassVar[int] = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing wrong with a plan.
+    """One error in a plan.
 
     Fields:
-        key: dotted path of the key it is about, such as `parallelism.tensor`.
-        problem: what is wrong, with the arithmetic where there is any.
-        remedy: what to write instead; empty if the problem says it.
-        line, column: where in the file, from 1; None where there is no file.
-        given: the request that brought the value, such as
-            `--set parallelism.tensor=3`; empty if it stands in the file.
-        involves: other keys that take part; the fault is placed at the first
-            of them that was given on the command line or stands in the file.
+        key: dotted key that the error is about, such as `parallelism.tensor`.
+        problem: what is wrong.
+        remedy: how to fix it; empty if the problem already says so.
+        line, column: position in the file, from 1; None without a file.
+        given: the override that set the value, such as
+            `--set parallelism.tensor=3`; empty if the value came from the file.
+        involves: related keys. If `key` is unset, the error is located at the first
+            of these that is set on the command line or in the file.
     """
 
     key: str
@@ -67,7 +67,7 @@ class Fault:
 
 
 class PlanError(RehearsalError):
-    """A plan that cannot be used, with all its faults."""
+    """An invalid plan or request; `faults` lists every error found."""
 
     exit_code = 2
 
@@ -85,19 +85,19 @@ class PlanError(RehearsalError):
 
 
 class Infeasible(RehearsalError):  # noqa: N818 - says what holds
-    """A valid plan that cannot run: out of memory, or the graph is cut."""
+    """A valid plan that cannot run: out of memory (OOM) or a partitioned network."""
 
     exit_code = 3
 
 
 class ExpectationFailed(RehearsalError):  # noqa: N818 - same
-    """An `[expect]` threshold, a comparison or a tolerance that does not hold."""
+    """An `[expect]` bound, a comparison or a tolerance check failed."""
 
     exit_code = 4
 
 
 class MissingOptional(RehearsalError):  # noqa: N818 - same
-    """Something optional is not installed; the message has the command."""
+    """An optional dependency is missing; the message has the install command."""
 
     exit_code = 5
 

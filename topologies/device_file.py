@@ -46,7 +46,7 @@ class NotToml(UnknownName):
 
     def __init__(self, file: Path, text: str, reason: str) -> None:
         self.file, self.text, self.reason = file, text, reason
-        super().__init__(f"{file.name} is no TOML: {reason}")
+        super().__init__(f"{file.name} is not valid TOML: {reason}")
 
 
 class FaultySheet(FaultyFile, UnknownName):
@@ -78,12 +78,14 @@ def device_in(path: Path, link: Callable[[str], object]) -> Device:
         if _OF_PROFILES & tables.keys():
             if measured := read_keys(text).device:
                 return measured.device(str(path))
-            problem = "holds no device: 'device' is missing"
+            problem = "does not define a device: 'device' is missing"
         elif tables.keys() & _REQUIRED:
             sheet = _sheet(path, tables, link)
             return sheet.device(sheet.profile)
         else:
-            problem = f"holds no device; a data sheet has {', '.join(_REQUIRED)}"
+            problem = (
+                f"does not define a device; a data sheet needs {', '.join(_REQUIRED)}"
+            )
     except tomllib.TOMLDecodeError as error:
         raise NotToml(path, text, str(error)) from error
     except FaultyKeys as error:
@@ -91,7 +93,7 @@ def device_in(path: Path, link: Callable[[str], object]) -> Device:
     except OSError as error:
         problem = f"cannot be read: {error.strerror}"
     except ValueError as error:
-        problem = f"holds no device: {error}"
+        problem = f"does not define a device: {error}"
     raise UnknownName(f"{path.name} {problem}")
 
 
@@ -99,7 +101,7 @@ def _sheet(
     path: Path, table: Mapping[str, Any], link: Callable[[str], object]
 ) -> Sheet:
     """The validated sheet, or `FaultyKeys` with faults in and between its keys."""
-    unsourced = {"name": path.name, "locator": "which names no source"}
+    unsourced = {"name": path.name, "locator": "no source given"}
     faults = list(_reference_faults(table, link))
     try:
         sheet = validated(Sheet, {"source": unsourced, **table})
@@ -123,5 +125,7 @@ def _reference_faults(
     if isinstance(name := table.get("profile"), str) and name not in profile_names():
         yield KeyFault(("profile",), "unknown profile", choices(name, profile_names()))
     if table.get("peer_to_peer") is False and "host" not in table:
-        problem = "false, but nothing says what joins the device to its host"
+        problem = (
+            "without P2P, transfers go through the host, but the host link is not set"
+        )
         yield KeyFault(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')

@@ -20,7 +20,7 @@ PEAK_EXAMPLE = '{ bf16 = "312 TFLOP/s" }'
 
 def _citable(source: dict[str, Any]) -> dict[str, Any]:
     if not {"name", "locator"} <= source.keys():
-        raise Refusal('takes { name = "...", locator = "..." }')
+        raise Refusal('expected { name = "...", locator = "..." }')
     return source
 
 

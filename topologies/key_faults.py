@@ -33,10 +33,10 @@ _LIMITS = {
     "less_than": "must be below {lt:.12g}, got {value}",
     "less_than_equal": "must be at most {le:.12g}, got {value}",
     "string_too_short": "must not be empty",
-    "string_too_long": "takes at most {max_length} characters, got {value}",
-    "too_short": "has {actual_length} entries, and takes at least {min_length}",
+    "string_too_long": "expected at most {max_length} characters, got {value}",
+    "too_short": "expected at least {min_length} entries, got {actual_length}",
     "int_parsing_size": "is too large, got {value}",
-    "literal_error": "takes {expected}, got {value}",
+    "literal_error": "expected {expected}, got {value}",
 }
 
 
@@ -108,14 +108,14 @@ def explained(detail: ErrorDetails) -> tuple[str, str]:
         case "value_error":
             return context["error"].problem, context["error"].remedy
         case "int_type":
-            return f"takes a whole number, got {shown(value)}", _whole_number(value)
+            return f"expected an integer, got {shown(value)}", _whole_number(value)
         case "float_type" | "float_parsing":
-            return f"takes a number, got {shown(value)}", _number(value)
+            return f"expected a number, got {shown(value)}", _number(value)
         case "string_type":
-            return f"takes text, got {shown(value)}", "write it in quotes"
+            return f"expected a string, got {shown(value)}", "put it in quotes"
     if kind in _TYPES:
-        return f"takes {_TYPES[kind]}, got {shown(value)}", ""
-    template = _LIMITS.get(kind, "does not take {value}")
+        return f"expected {_TYPES[kind]}, got {shown(value)}", ""
+    template = _LIMITS.get(kind, "does not accept {value}")
     return template.format(**context, value=shown(value)), ""
 
 
@@ -158,10 +158,10 @@ def _whole_number(value: object) -> str:
         return f"write {value.strip()} without quotes"
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e15:
         return f"write {int(value)}"
-    return "write one such as 8"
+    return "for example, 8"
 
 
 def _number(value: object) -> str:
     if isinstance(value, str) and re.fullmatch(r"\d{1,9}(\.\d{1,9})?", value):
         return f"write {value} without quotes"
-    return "write one such as 0.5"
+    return "for example, 0.5"

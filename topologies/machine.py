@@ -54,9 +54,9 @@ class Machine:
         hosts = self.wiring.num_endpoints
         num_nodes = self.num_nodes or hosts
         if not 1 <= num_nodes <= hosts:
-            raise GraphError(f"{num_nodes} nodes on {hosts} hosts; at most one on each")
+            raise GraphError(f"{num_nodes} nodes cannot be placed on {hosts} hosts")
         if num_nodes > 1 and not self.node.num_adapters:
-            raise GraphError(f"{num_nodes} nodes without adapters; each needs one")
+            raise GraphError(f"{num_nodes} nodes have no NICs; each needs at least one")
         inside = node_routes(self.node)
         shares = adapter_shares(self.node, inside)
         derived = {
@@ -97,7 +97,7 @@ class Machine:
         """One line on the nodes and one on the network between them."""
         node = self.node
         many = "s" * (node.num_adapters != 1)
-        inside = f"{node.network.name} devices, {node.num_adapters} adapter{many}"
+        inside = f"{node.network.name} devices, {node.num_adapters} NIC{many}"
         nodes = f"{self.num_nodes} node{'s' * (self.num_nodes != 1)} of a {inside}"
         return f"{nodes}\n{self.wiring.describe()}"
 
@@ -113,7 +113,7 @@ class Machine:
         """
         ends = np.asarray(pairs, np.int64).reshape(-1, 2)
         if ends.size and not 0 <= ends.min() <= ends.max() < self.num_endpoints:
-            raise GraphError(f"devices are 0 … {self.num_endpoints - 1}")
+            raise GraphError(f"device indices are 0 to {self.num_endpoints - 1}")
         node, device = np.divmod(ends, self.node.num_devices)
         apart = node[:, 0] != node[:, 1]
         near, far = np.flatnonzero(~apart), np.flatnonzero(apart)

@@ -64,7 +64,7 @@ def load_profile(name: str) -> Profile:
     except FaultyKeys as error:
         raise FaultyProfile(path, text, error) from None
     except ValueError as error:
-        problem = f"is no profile: {error}"
+        problem = f"is not a calibration profile: {error}"
     raise UnknownProfileError(f"{path.name} {problem}")
 
 
@@ -83,7 +83,9 @@ def read_keys(text: str) -> ProfileKeys:
     tables = tables_of(text)
     version = tables.get("format")
     if isinstance(version, int) and version != FORMAT:
-        problem = f"its format is {version}; this version reads {FORMAT}"
+        problem = (
+            f"it has format version {version}; this release reads version {FORMAT}"
+        )
         raise FaultyKeys([KeyFault(("format",), problem)])
     return validated(ProfileKeys, tables, ignore_unknown=version is None)
 
@@ -113,7 +115,7 @@ def named_profile(name: str) -> Profile:
     path = PROFILES / f"{name}.toml"
     if not path.is_file():
         known = ", ".join(profile_names())
-        raise UnknownProfileError(f"unknown profile '{name}'; there are {known}")
+        raise UnknownProfileError(f"unknown profile '{name}'; allowed: {known}")
     return parse_profile(name, tomllib.loads(path.read_text("utf-8")))
 
 
@@ -132,7 +134,7 @@ def _profile(name: str, keys: ProfileKeys) -> Profile:
     if keys.base:
         return _added(name, keys, load_profile(keys.base))
     values = _stated(keys)
-    remedy = 'add it, or base = "generic"'
+    remedy = 'add it, or inherit it with base = "generic"'
     if missing := [key for key in UNITS if key not in OPTIONAL and key not in values]:
         paths = (
             [("constants", key) for key in missing]

@@ -106,7 +106,7 @@ class ProfileKeys(Section):
 
     format: int = FORMAT
     title: Any = ""
-    basis: str = Field(examples=['"what the constants rest on"'])
+    basis: str = Field(examples=['"how the constants were obtained"'])
     base: str = ""
     blocking: bool | None = None
     is_complete: Any = True

@@ -65,7 +65,7 @@ def describe_regions() -> list[dict[str, Any]]:
     return [
         {
             "name": name,
-            "CO2 a kWh": format_quantity(rate.value, "kg"),
+            "CO2 per kWh": format_quantity(rate.value, "kg"),
             "of": rate.date,
             "source": rate.source,
         }

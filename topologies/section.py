@@ -88,16 +88,16 @@ def quantity_of(text: object, unit: str, example: str) -> float:
     """SI value of `text`; messages end in `example`."""
     example = f'"{example}"'
     if not isinstance(text, str):
-        problem = f"takes text with a unit, got {shown(text)}"
-        raise Refusal(problem, f"write it in quotes, such as {example}")
+        problem = f"expected a string with a unit, got {shown(text)}"
+        raise Refusal(problem, f"put it in quotes, such as {example}")
     if len(text) > _LONGEST_TEXT:
-        raise Refusal(f"{shown(text)} is no quantity", f"write such as {example}")
+        raise Refusal(f"{shown(text)} is not a quantity", f"for example, {example}")
     try:
         return parse_quantity(text, unit)
     except UnitError as error:
-        problem, comma, remedy = str(error).partition(", this takes ")
+        problem, comma, remedy = str(error).partition(", expected ")
         if comma:
-            raise Refusal(problem, f"this takes {remedy}") from None
+            raise Refusal(problem, f"expected {remedy}") from None
         problem, colon, remedy = problem.partition(": write ")
         raise Refusal(problem, f"write {remedy}" if colon else "") from None
 
@@ -159,7 +159,9 @@ class Quantity(Parsed):
             text = str(text)
         value = quantity_of(text, self.unit, example)
         if self.is_positive and value == 0:
-            raise Refusal(f"must be above zero, got {text!r}", f'such as "{example}"')
+            raise Refusal(
+                f"must be above zero, got {text!r}", f'for example, "{example}"'
+            )
         if self.at_most and value > parse_quantity(self.at_most, self.unit):
             raise Refusal(f"must be at most {self.at_most}, got {text!r}")
         return value

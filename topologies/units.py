@@ -52,7 +52,7 @@ _DIMENSIONS = {
         allows_zero=True,
     ),
     "B": _Dimension(
-        name="an amount of data",
+        name="a data size",
         example="'80 GB'",
         remedies=("GB", "GiB"),
         display=("B", "kB", "MB", "GB", "TB", "PB", "EB"),
@@ -66,14 +66,14 @@ _DIMENSIONS = {
         allows_zero=False,
     ),
     "FLOP": _Dimension(
-        name="an amount of arithmetic",
+        name="a FLOP count",
         example="'2 TFLOP'",
         remedies=("GFLOP", "TFLOP"),
         display=("FLOP", "kFLOP", "MFLOP", "GFLOP", "TFLOP", "PFLOP", "EFLOP", "ZFLOP"),
         allows_zero=True,
     ),
     "FLOP/s": _Dimension(
-        name="a rate of arithmetic",
+        name="a FLOP rate",
         example="'312 TFLOP/s'",
         remedies=("GFLOP/s", "TFLOP/s"),
         display=(
@@ -233,8 +233,8 @@ def _size(text: str, number: str, spelling: str, unit: str) -> Decimal:
     if not spelling:
         first, second = _DIMENSIONS[unit].remedies
         raise UnitError(
-            f"{text!r} has no unit, this takes {_DIMENSIONS[unit].name}, "
-            f"such as '{number} {first}' or '{number} {second}'"
+            f"{text!r} has no unit, expected {_DIMENSIONS[unit].name}, such as"
+            f" '{number} {first}' or '{number} {second}'"
         )
     raise UnitError(f"{text!r} is {_DIMENSIONS[dimension].name}, {_takes(unit)}")
 
@@ -242,7 +242,7 @@ def _size(text: str, number: str, spelling: str, unit: str) -> Decimal:
 def _takes(unit: str) -> str:
     """The end of every message: what belongs here, and how it is written."""
     dimension = _DIMENSIONS[unit]
-    return f"this takes {dimension.name}, such as {dimension.example}"
+    return f"expected {dimension.name}, such as {dimension.example}"
 
 
 def _did_you_mean(spelling: str, unit: str) -> str:

@@ -125,7 +125,7 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
         num_filters: D, four times the channels of the first convolution [1].
     """
     if num_layers % 3:
-        raise ValueError(f"layers: {num_layers} is no multiple of three")
+        raise ValueError(f"layers: {num_layers} is not a multiple of 3")
     channels = num_filters // 4
     stem = Path(IMAGE).relu("relu")
     stem = stem.conv(

@@ -75,8 +75,8 @@ class Maps:
         )
         if min(height, width) < 1:
             raise ValueError(
-                f"image: a window of {kernel} does not fit maps of"
-                f" {self.height} x {self.width}; give larger images"
+                f"image: a kernel of size {kernel} does not fit feature maps of"
+                f" {self.height} x {self.width}; use a larger image size"
             )
         return replace(
             self, channels=channels or self.channels, height=height, width=width

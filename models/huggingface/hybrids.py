@@ -39,7 +39,9 @@ def nemotron_h(values: ConfigValues) -> Draft:
         "moe": {"half": "feed forward"},
     }
     if unknown := sorted(set(types) - kinds.keys()):
-        raise ConfigError(f"layers_block_type: {unknown[0]!r} is none of {list(kinds)}")
+        raise ConfigError(
+            f"layers_block_type: {unknown[0]!r} is not one of {list(kinds)}"
+        )
     if not types:
         raise ConfigError("layers_block_type: is missing")
     traits = replace(
@@ -203,7 +205,9 @@ def deepseek_v4(values: ConfigValues) -> Draft:
     ratios = [rates.get(name, 0) for name in types] or values.numbers("compress_ratios")
     layers = draft.shape.layers
     if len(ratios) < layers:
-        raise ConfigError(f"compress_ratios: {len(ratios)} of {layers} layers")
+        raise ConfigError(
+            f"compress_ratios: has {len(ratios)} entries for {layers} layers"
+        )
     chosen = values.integer("index_topk")
     least = min((ratio for ratio in ratios if ratio), default=0)
     kinds = {

@@ -82,7 +82,9 @@ def dense_changes(
     own = {"feed_forward": feed_forward} if feed_forward else {}
     dense: Changes = {**_DENSE, **own}
     if len(sparse) != shape.layers:
-        raise ConfigError(f"mlp_layer_types: {len(sparse)} of {shape.layers} layers")
+        raise ConfigError(
+            f"mlp_layer_types: has {len(sparse)} entries for {shape.layers} layers"
+        )
     return [{} if is_sparse else dense for is_sparse in sparse]
 
 

@@ -94,8 +94,8 @@ def build_from_config(
     if "sequence_length" not in changes:
         if not draft.shape.positions:
             raise ValueError(
-                f"sequence_length: is missing; {source} fixes none, add one"
-                f" of up to {draft.longest} tokens"
+                f"sequence_length: is required, because {source} does not set a"
+                f" training length; use at most {draft.longest} tokens"
             )
         changes["sequence_length"] = draft.longest
     name = _name(values)
@@ -107,7 +107,7 @@ def build_from_config(
 def _lengths(shape: TransformerShape) -> Iterator[str]:
     if shape.has_encoder:
         tokens = shape.sequence_length
-        yield f"a sample is {tokens} tokens that are read, and as many that are written"
+        yield f"each sample has {tokens} encoder tokens and as many decoder tokens"
 
 
 def _notes(whole: ConfigValues, values: ConfigValues) -> Iterator[str]:
@@ -119,12 +119,12 @@ def _notes(whole: ConfigValues, values: ConfigValues) -> Iterator[str]:
     """
     seen = [key for key in _SEEING if whole.part(key).content]
     if seen:
-        yield f"{' and '.join(seen)} left out: only the part for text is counted"
+        yield f"{' and '.join(seen)} not modelled: only the language model is counted"
     if other := [name for name in _classes(values) if name.endswith(_OTHER_HEADS)]:
-        yield f"{other[0]}: the head is that of training on text, not its own"
+        yield f"{other[0]}: modelled with a language-modelling head instead of its own"
     for key in _FURTHER:
         if number := values.integer(key, 0, least=0):
-            yield f"{key} = {number} left out: layers that predict further tokens"
+            yield f"{key} = {number} not modelled: multi-token prediction layers"
 
 
 def _name(values: ConfigValues) -> str:
@@ -152,18 +152,18 @@ def _model_type(values: ConfigValues) -> str:
     given = values.text("model_type") or ", ".join(_classes(values))
     known = ", ".join(MODEL_TYPES)
     if own := _in_catalogue(values):
-        raise ConfigError(f'describes {own}; write name = "{own}" instead of file')
+        raise ConfigError(f'describes {own}; set name = "{own}" instead of file')
     if not given:
-        raise ConfigError(f"model_type: is missing; one of {known}")
+        raise ConfigError(f"model_type: is missing; supported: {known}")
     if any(key in values.content for key in _OF_IMAGES):
         raise ConfigError(
-            f"model_type: {given[:40]!r} reads images, and files of those are not;"
-            " `simulate list models` has networks of images, and the blocks of a vision"
-            ' transformer are those of family = "bert" with a token for each patch'
+            f"model_type: {given[:40]!r} is a vision model, whose config files are"
+            " not supported; choose one from `simulate list models`, or model a"
+            ' vision transformer as family = "bert" with one token per patch'
         )
     raise ConfigError(
-        f"model_type: {given[:40]!r} is not modelled; give its dimensions with"
-        f' family = "llama" or "gpt", or name the nearest of {known}'
+        f"model_type: {given[:40]!r} is not supported; set its dimensions with"
+        f' family = "llama" or "gpt", or use the closest of {known}'
     )
 
 

@@ -61,7 +61,7 @@ class ConfigValues:
                 raise ConfigError(f"{key}: is missing")
             return default
         if isinstance(value, bool) or not isinstance(value, int):
-            raise ConfigError(f"{key}: {_shown(value)} is not a whole number")
+            raise ConfigError(f"{key}: {_shown(value)} is not an integer")
         if value < least:
             raise ConfigError(f"{key}: {_shown(value)} is below {least}")
         if value > most:
@@ -104,7 +104,7 @@ class ConfigValues:
         if value is None:
             return []
         if not isinstance(value, list) or not all(isinstance(e, str) for e in value):
-            raise ConfigError(f"{key}: {_shown(value)} is not a list of words")
+            raise ConfigError(f"{key}: {_shown(value)} is not a list of strings")
         return value
 
     def numbers(self, *keys: str) -> list[int]:
@@ -117,7 +117,7 @@ class ConfigValues:
         if value is None:
             return []
         if not isinstance(value, list) or not all(type(e) is int for e in value):
-            raise ConfigError(f"{key}: {_shown(value)} is not a list of whole numbers")
+            raise ConfigError(f"{key}: {_shown(value)} is not a list of integers")
         return value
 
     def tables(self, key: str) -> list[Mapping[str, Any]]:
@@ -126,7 +126,7 @@ class ConfigValues:
         if value is None:
             return []
         if not isinstance(value, list) or not all(isinstance(e, dict) for e in value):
-            raise ConfigError(f"{key}: {_shown(value)} is not a list of tables")
+            raise ConfigError(f"{key}: {_shown(value)} is not a list of objects")
         return value
 
     def part(self, key: str) -> ConfigValues:

@@ -1,11 +1,10 @@
-"""The JSON Schema of a plan file, generated from the records that read it.
+"""Generates the JSON Schema of a plan file from the pydantic tables.
 
-Editors complete and check with it: `simulate schema > plans/plan.schema.json`, and
-`#:schema ./plan.schema.json` as a plan's first line.
+Editors use it for completion and validation: `simulate schema > plans/plan.schema.json`
+writes it, and `#:schema ./plan.schema.json` on a plan's first line selects it.
 
-Limits: a schema knows one key at a time. How keys have to fit together, such as
-tensor x pipeline x data = devices, only the loader checks; and JSON cannot tell the
-whole number 1 from 1.0.
+Limits: the schema validates one key at a time. Only the loader checks rules across
+keys, such as TP x PP x DP = GPU count. JSON cannot distinguish 1 from 1.0.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def json_schema() -> dict[str, Any]:
         "$schema": GenerateJsonSchema.schema_dialect,
         **schema,
         "title": "Plan of a distributed training run",
-        "description": "Read by `simulate PLAN.toml`; quantities are text with a unit.",
+        "description": "Read by `simulate PLAN.toml`; quantities have a unit.",
     }
 
 
@@ -61,17 +60,13 @@ def _add_aliases(definitions: dict[str, Any]) -> None:
     """Accept each key under its aliases too, but under only one name at a time."""
     for key, aliases in ALIASES.items():
         table, _, name = key.rpartition(".")
-        record = SECTIONS[table].__name__
-        section = definitions[record]
+        section = definitions[SECTIONS[table].__name__]
         value = section["properties"][name]
         if key in BOOLEANS:
-            del value["type"]
-            value["enum"] += BOOLEANS[key]
+            words = {"enum": value.pop("enum"), "type": value.pop("type")}
+            value["anyOf"] = [words, {"type": "boolean"}]
         for alias in aliases:
-            section["properties"][alias] = {
-                "$ref": f"#/$defs/{record}/properties/{name}",
-                "description": f"Alias of {name}.",
-            }
+            section["properties"][alias] = {**value, "description": f"Alias of {name}."}
         names = [name, *aliases]
         for number, alias in enumerate(aliases, start=1):
             earlier = dict.fromkeys(names[:number], False)

@@ -1,1 +1,1 @@
-"""How text becomes a plan: records, reading, checks, messages, and back to text."""
+"""Plans: their tables, parsing, validation, error messages and serialization."""

@@ -1,4 +1,4 @@
-"""The model that a plan names, with what the plan overrides in it."""
+"""Builds the model that a plan names, with the plan's overrides applied."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ def _built(section: ModelSection, config: str) -> Model:
         is_compiled = section.kernels == "compiled"
         return with_adapters(model, rank, matrices or "all", is_compiled=is_compiled)
     if matrices is not None:
-        raise ValueError("adapter_matrices: there are no adapters without adapter_rank")
+        raise ValueError(
+            "adapter_matrices: LoRA targets require adapter_rank (lora_rank)"
+        )
     return model
 
 

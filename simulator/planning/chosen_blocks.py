@@ -1,4 +1,4 @@
-"""Blocks that a plan tells apart by number, as all have one name.
+"""Selects transformer blocks by index, since they all share one name.
 
 [[parallelism.layers]]
 match = "block"
@@ -52,7 +52,7 @@ def parts(text: str) -> list[str]:
 def _part(text: str, count: int) -> range:
     match = _PART.fullmatch(text)
     if match is None:
-        raise ValueError(f"'{text}' is neither a number nor a slice")
+        raise ValueError(f"'{text}' is neither an index nor a slice")
     number, first, end, step = (
         int(bound) if bound else None for bound in match.groups()
     )

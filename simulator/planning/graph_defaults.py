@@ -1,4 +1,4 @@
-"""What follows from the nodes where a plan leaves a family's parameter out.
+"""Derives unset topology parameters from the number of nodes.
 
 A torus of 16 nodes is 4 x 4 unless the plan says otherwise, so that one plan can be
 scaled over nodes and over families. What does not follow has to be given.

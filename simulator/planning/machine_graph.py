@@ -1,4 +1,4 @@
-"""The graph of a plan's machine: its network, the inside of its nodes, its routes.
+"""Builds the cluster's graph: inter-node network, node topology and routes.
 
 Loaded only for plans that name a graph: everything here is NumPy.
 
@@ -197,8 +197,8 @@ def links_of(network: Network, ends: Cable) -> tuple[int, ...]:
         names = ", ".join(network.labels[node] for node in near[:6])
         more = ", ..." if len(near) > 6 else ""
         raise GraphError(
-            f"no cable joins {network.labels[a]} and {network.labels[b]}; "
-            f"{network.labels[a]} is joined to {names}{more}"
+            f"no link connects {network.labels[a]} and {network.labels[b]};"
+            f" {network.labels[a]} is connected to {names}{more}"
         )
     return links
 
@@ -209,14 +209,14 @@ def _node_of(network: Network, end: End) -> int:
         if end < network.num_nodes:
             return end
         last = network.num_nodes - 1
-        raise GraphError(f"there is no node {shown(end)}; they are 0 … {last}")
+        raise GraphError(f"there is no node {shown(end)}; node indices are 0 to {last}")
     for label in (end, end.replace("node", "host")):
         if label in network.labels:
             return network.labels.index(label)
     near = difflib.get_close_matches(end, network.labels, n=1)
     guess = f"did you mean {near[0]!r}? " if near else ""
     known = f"{network.labels[0]!r} … {network.labels[-1]!r}"
-    raise GraphError(f"there is no node {shown(end)}; {guess}they are {known}")
+    raise GraphError(f"there is no node {shown(end)}; {guess}the nodes are {known}")
 
 
 def _has_network(cluster: ClusterSection) -> bool:

@@ -1,4 +1,4 @@
-"""What `cluster.topology_file` says of a node, in the words of a plan."""
+"""Converts `cluster.topology_file` into plan settings."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def read_node_file(path: str, device_name: str, fabric: str | None) -> NodeFile:
         name = fabric or (device.host if is_nvlink else device.fabric)
         return NodeFile(inside, name, 0, 0.0, is_switch=inside.devices == 1)
     if device.architecture not in _NVLINKS:
-        raise NodeFileError(f"has NVLink, which {device.name} has not")
+        raise NodeFileError(f"has NVLink, but {device.name} does not")
     generation, most = _NVLINKS[device.architecture]
     name = fabric or _usual(device, generation)
     whole, link = catalogue.link(generation), catalogue.link(name)

@@ -1,10 +1,10 @@
-"""What to train, how to split it and on what: the one input of every prediction.
+"""The input of every prediction: a model, a parallel layout and a cluster.
 
     plan = Plan.load("plans/gpt-175b-512gpu.toml")
     plan.replace({"parallelism.tensor": 4, "parallelism.pipeline": 16})
 
-A `Plan` that exists is valid: its keys are right, and fit together. What is wrong with
-one that does not is a `PlanError` with every fault, its place and its remedy.
+Every `Plan` instance is valid. Invalid input raises a `PlanError` that lists all errors
+with their locations and fixes.
 """
 
 from __future__ import annotations
@@ -54,20 +54,22 @@ __all__ = ["Plan"]
 
 
 class Plan(PlanFile):
-    """A training job on a cluster; every number in SI base units.
+    """An immutable, validated training job on a cluster, in SI base units.
+
+    Create one with `Plan.load` or `Plan.from_mapping`, and vary it with `replace`.
 
     Fields:
-        title, description: for people.
-        model: the network.
-        batch: samples of a step, and of a micro-batch [1].
-        parallelism: the mesh and the pipeline; `data` is worked out if left out.
-        training: number formats and optimizer.
-        synchronization: how replicas agree.
-        stage_times: profiled times that replace the prices of passes, if any.
-        device_step: measured step of one device that sets the pace, if any.
-        cluster: the hardware.
-        run: how long it trains, and at what price and risk, if it says so.
-        expect: bounds that the prediction has to keep.
+        title, description: free text shown in reports.
+        model: the model and its dimensions.
+        batch: global batch size and micro-batch size.
+        parallelism: the parallel layout; the DP size is derived if unset.
+        training: library, precision and optimizer.
+        synchronization: how replicas synchronize gradients or parameters.
+        stage_times: optional profiled stage times that replace the estimates.
+        device_step: an optional measured single-GPU step that calibrates compute time.
+        cluster: the GPUs, nodes and network.
+        run: optional run length, prices and failure rates.
+        expect: assertions on the prediction.
     """
 
     kind: ClassVar = TRAINING
@@ -86,7 +88,7 @@ class Plan(PlanFile):
 
     @override
     def _settle(self) -> None:
-        """Refuse sections that do not fit, and work out what was left out."""
+        """Validate the sections against each other, and derive unset values."""
         tables = dict(vars(self))
         object.__setattr__(self, "read_tables", tables)
         sections = with_library(tables)
@@ -105,25 +107,25 @@ class Plan(PlanFile):
 
     @property
     def is_run(self) -> bool:
-        """Whether its step is that of workers that are apart, or unlike."""
+        """Whether workers run out of lockstep: relaxed schemes or uneven nodes."""
         return self.synchronization.spec.is_relaxed or self.cluster.is_uneven
 
     @property
     def world_size(self) -> int:
-        """Devices that take part: tensor x context x data x pipeline [1]."""
+        """Number of GPUs in the job: TP x CP x DP x PP [1]."""
         degrees = self.parallelism.degrees
         return int(degrees.plane) * self.parallelism.pipeline
 
     @property
     def num_microbatches(self) -> int:
-        """Micro-batches that a replica processes in one step [1]."""
+        """Micro-batches per data-parallel rank and optimizer step [1]."""
         return self.batch.global_ // (self.batch.micro * self.parallelism.data)
 
     @property
     def automatic_keys(self) -> frozenset[str]:
-        """Omitted keys whose values a prediction chooses for the device's memory.
+        """Unset keys whose values are chosen at prediction time to fit in GPU memory.
 
-        Writing such a key, even with its default value, can change the answer.
+        Setting such a key, even to its default value, can change the prediction.
         """
         mesh, library = self.parallelism, self.training.library
         is_sized = "micro" not in self.batch.model_fields_set
@@ -142,7 +144,7 @@ class Plan(PlanFile):
         return frozenset(k for k in is_open if is_open[k] and not self.is_written(k))
 
     def is_written(self, key: str) -> bool:
-        """Whether the plan gives a dotted key itself."""
+        """Whether a dotted key was set explicitly rather than defaulted."""
         table: Any = self
         *path, name = key.split(".")
         for part in path:
@@ -162,20 +164,20 @@ class Plan(PlanFile):
         return hash(tuple(vars(self).values()))
 
     def with_micro_batches(self, size: int) -> Self:
-        """A plan with micro-batches of another size, which still count as left out."""
+        """A copy with another micro-batch size, which still counts as unset."""
         batch = with_size(self.batch, size)
         training = settled_formats(self.training, batch, self.parallelism)
         return self.model_copy(update={"batch": batch, "training": training})
 
     def with_divided_states(self, stage: int, group: int | None = None) -> Self:
-        """A plan whose replicas divide states by ZeRO, which still counts as left out.
+        """A copy with ZeRO sharding enabled, which still counts as unset.
 
         Args:
-            stage: of ZeRO.
-            group: devices that divide them; all replicas if left out [1].
+            stage: ZeRO stage.
+            group: shard group size; by default all data-parallel ranks [1].
 
         Raises:
-            PlanError: something else in the plan does not go with that.
+            PlanError: another setting is incompatible with that sharding.
         """
         changes = {"parallelism.zero": stage}
         if group is not None:
@@ -186,10 +188,10 @@ class Plan(PlanFile):
         return self.model_copy(update={"parallelism": divided})
 
     def with_recomputation(self) -> Self:
-        """A plan that computes all blocks again, which still counts as left out.
+        """A copy with full activation checkpointing, which still counts as unset.
 
         Raises:
-            PlanError: something else in the plan does not go with that.
+            PlanError: another setting is incompatible with checkpointing.
         """
         mesh = self.replace({"parallelism.recompute": "full"}).parallelism
         given = set(mesh.model_fields_set) - {"recompute"}
@@ -197,10 +199,9 @@ class Plan(PlanFile):
         return self.model_copy(update={"parallelism": changed})
 
     def build_model(self) -> Model:
-        """Network; equal sections share one object.
+        """The model's layers and operators, with per-layer overrides applied.
 
-        Blocks of which the plan speaks by number are told apart, and layers that
-        tensor ranks are not to divide have no split.
+        Plans with equal `[model]` tables share one cached base model.
         """
         model = with_usual_kernels(
             build_model(self.model),
@@ -213,29 +214,28 @@ class Plan(PlanFile):
         return with_whole_layers(model, self.parallelism.layers)
 
     def build_cluster(self) -> Cluster:
-        """Hardware, with the plan's own bandwidth and latency in it."""
+        """The hardware, with the plan's bandwidth and latency overrides applied."""
         return build_cluster(self.cluster, has_grpc=self.has_grpc)
 
     @property
     def has_grpc(self) -> bool:
-        """Whether servers are TensorFlow's, which keep variables whole."""
+        """Whether the parameter servers use TensorFlow's gRPC transport."""
         is_torch = self.training.framework == "torch"
         return self.synchronization.whole_variables and not is_torch
 
     def dump(self) -> str:
-        """Plan as TOML text, defaults included.
+        """The plan as TOML text with canonical keys, including defaults.
 
-        What was worked out and not given stays left out, so that the text reads
-        back as a plan equal to this one in every respect.
+        Derived values are omitted, so the text loads back as an equal plan.
         """
         return to_toml(self._given())
 
     @property
     def content_hash(self) -> str:
-        """SHA-256 of what sets the plan apart from one of defaults, in hex.
+        """Hex SHA-256 of the plan's non-default values.
 
-        Values that were worked out are part of it, and what the files that the plan
-        names contain. So a key that is new to this version changes no hash.
+        It covers derived values and the contents of referenced files. Defaults are
+        excluded, so a key added in a later release does not change existing hashes.
         """
         tables = self.model_dump(
             by_alias=True, exclude_none=True, exclude_defaults=True
@@ -247,7 +247,7 @@ class Plan(PlanFile):
 
     @property
     def has_files(self) -> bool:
-        """Whether part of it is in files, which may change, or may be."""
+        """Whether the plan may depend on external files, which can change."""
         cluster, network = self.cluster, self.cluster.network
         tables = {
             "model": vars(self.model),
@@ -257,7 +257,7 @@ class Plan(PlanFile):
         return bool(cluster.stragglers or cluster.background) or has_files(tables)
 
     def _given(self) -> dict[str, Any]:
-        """Tables with defaults, but without what was worked out."""
+        """The tables with defaults, but without derived values."""
         tables = self.model_dump(by_alias=True, exclude_none=True)
         for section, key in (
             ("parallelism", "data"),

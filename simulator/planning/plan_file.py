@@ -1,4 +1,4 @@
-"""What all plans have in common: they are read from files, and made from each other."""
+"""Base class of all plan types: loading from files and deriving variants."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from rehearsal.topologies.text_files import HeldFile, from_disk
 
 
 class PlanFile(SettledSection):
-    """A plan of some kind; every number in SI base units.
+    """Base class of all plan types; every number is in SI base units.
 
     Fields:
-        kind: which tables it has.
-        title, description: for people.
+        kind: the tables that this plan type requires and rejects.
+        title, description: free text shown in reports.
     """
 
     # The tables before they were settled, which `replace` reuses. Unlike a private
@@ -50,21 +50,24 @@ class PlanFile(SettledSection):
 
     _files: tuple[HeldFile, ...] = PrivateAttr(default=())
     kind: ClassVar[Kind]
-    title: str = Field(default="", description="What the reports are headed with.")
-    description: str = Field(default="", description="What the plan is for.")
+    title: str = Field(default="", description="Title shown in reports.")
+    description: str = Field(
+        default="", description="Free-form description of the plan."
+    )
 
     @classmethod
     def load(cls, path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Self:
-        """Plan in the TOML file at `path`.
+        """Load a plan from a TOML file.
 
-        Files that it names are found from its folder; those of overrides from here.
+        Paths in the file are relative to the file's directory. Paths in overrides are
+        relative to the working directory.
 
         Args:
-            path: of the file.
-            overrides: such as `cluster.nodes=4`, as after `--set`.
+            path: the TOML file.
+            overrides: `KEY=VALUE` strings as for `--set`, such as `cluster.nodes=4`.
 
         Raises:
-            PlanError: with every fault, and where in the file it is.
+            PlanError: with every error and its line in the file.
         """
         requests = [parse_override(text) for text in overrides]
         return cls.from_text(*read_mapping(path), path, requests)
@@ -77,7 +80,7 @@ class PlanFile(SettledSection):
         path: str | os.PathLike[str],
         requests: list[Override],
     ) -> Self:
-        """Plan in a file that was read already; `content` is what its text says."""
+        """Build a plan from a file's `text` and its already parsed `content`."""
         try:
             with from_disk():
                 tables = anchored(canonical_tables(content), Path(path).parent)
@@ -90,14 +93,14 @@ class PlanFile(SettledSection):
     def from_mapping(
         cls, mapping: Mapping[str, Any], overrides: Mapping[str, Any] | None = None
     ) -> Self:
-        """Plan in nested tables, as TOML would give them.
+        """Build a plan from nested dictionaries with the same layout as the TOML file.
 
         Args:
-            mapping: tables by name; quantities are text with a unit.
-            overrides: dotted keys and their values; None takes a key out.
+            mapping: tables by name; quantities are strings with a unit.
+            overrides: values by dotted key; None removes a key.
 
         Raises:
-            PlanError: with every fault.
+            PlanError: with every error.
         """
         with from_disk():
             return cls._read(builtin(mapping), overrides_from(overrides or {}))
@@ -113,21 +116,20 @@ class PlanFile(SettledSection):
         return plan
 
     def replace(self, overrides: Mapping[str, Any] | None = None, **named: Any) -> Self:
-        """A plan with other values, by dotted key; None takes a key out.
+        """Return a copy with some keys changed; a value of None removes a key.
 
-        What was worked out and not given, such as `parallelism.data`, is worked
-        out again.
+        Derived values, such as an unset `parallelism.data`, are derived again.
 
         Args:
-            overrides: dotted keys and their values.
-            named: the same by the last part of a key, where no other key ends so;
-                `global_` for `batch.global`.
+            overrides: values by dotted key or dotted alias.
+            named: values by alias, or by the last part of a key if that is unique.
+                Write `global_` for `batch.global`.
 
         Raises:
-            PlanError: with every fault.
+            PlanError: with every error.
 
         >>> plan.replace({"cluster.nodes": 4})  # doctest: +SKIP
-        >>> plan.replace(nodes=4)  # doctest: +SKIP
+        >>> plan.replace(nodes=4, gpus_per_node=8)  # doctest: +SKIP
         """
         faults: list[Fault] = []
         changes = dict(overrides or {})
@@ -136,8 +138,12 @@ class PlanFile(SettledSection):
             if len(keys) == 1:
                 changes[keys[0]] = value
             elif keys:
-                remedy = f'write replace({{"{keys[0]}": ...}})'
-                faults.append(Fault(name, f"could be {' or '.join(keys)}", remedy))
+                remedy = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
+                faults.append(
+                    Fault(
+                        name, f"is ambiguous: it could be {' or '.join(keys)}", remedy
+                    )
+                )
             else:
                 faults.append(unknown_path(name))
         if faults:
@@ -174,6 +180,6 @@ class PlanFile(SettledSection):
         ]
 
     def written(self, tables: Mapping[str, Any]) -> dict[str, Any]:
-        """Tables as a file has them: texts first, and nothing empty."""
+        """The tables in file order: title and description first, no empty ones."""
         filled = {k: without_empty(v) for k, v in tables.items() if v not in ({}, "")}
         return {key: filled[key] for key in (*TEXTS, *filled) if key in filled}

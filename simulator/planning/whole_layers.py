@@ -1,4 +1,4 @@
-"""Layers that tensor ranks do not divide, though they divide others.
+"""Layers that are replicated across tensor-parallel ranks instead of sharded.
 
 [[parallelism.layers]]
 match = "conv*"
@@ -76,20 +76,43 @@ def whole_layer_faults(
         for layer, other in pairwise(model.layers):
             is_one = _is_whole(layer, rules) != _is_whole(other, rules)
             if _hands_on_parts(layer) and is_one and {layer, other} & set(named):
-                problem = f"{layer.name} hands its parts on to {other.name}"
-                yield _fault(key, problem, "match both, or leave it out")
+                problem = (
+                    f"tensor parallelism cannot be disabled for {layer.name} alone,"
+                    f" because its sharded output feeds {other.name}"
+                )
+                yield _fault(key, problem, "match both layers, or remove it")
 
 
 def _layer_faults(key: str, layer: Layer, model: Model) -> Iterator[Fault]:
     """Reasons why one layer cannot be whole."""
     tables = {other.tied_to for other in model.layers} - {None}
     if layer.tied_to is not None or layer.name in tables:
-        yield _fault(key, f"{layer.name} shares its table with another layer")
+        yield _fault(
+            key,
+            (
+                f"tensor parallelism cannot be disabled for {layer.name}, whose"
+                " weights are"
+                " tied to another layer"
+            ),
+        )
     splits = {operator.split for operator in layer.operators}
     if Split.PLACES in splits:
-        yield _fault(key, f"{layer.name} is divided by places, with its neighbours")
+        yield _fault(
+            key,
+            (
+                f"tensor parallelism cannot be disabled for {layer.name}, which is"
+                " partitioned spatially together with the adjacent layers"
+            ),
+        )
     if any(operator.is_core_attention for operator in layer.operators):
-        yield _fault(key, f"{layer.name} has attention, which is divided by heads")
+        yield _fault(
+            key,
+            (
+                f"tensor parallelism cannot be disabled for {layer.name}, whose"
+                " attention"
+                " is sharded by heads"
+            ),
+        )
 
 
 def _hands_on_parts(layer: Layer) -> bool:
@@ -98,5 +121,5 @@ def _hands_on_parts(layer: Layer) -> bool:
     return not is_head and layer.operators[-1].split in {Split.COLUMN, Split.INNER}
 
 
-def _fault(key: str, problem: str, remedy: str = "leave it out") -> Fault:
+def _fault(key: str, problem: str, remedy: str = "remove it") -> Fault:
     return Fault(key, problem, remedy)

@@ -234,7 +234,7 @@ def test_only_fit_rows_are_lowered(tmp_path):
             "fixed.step: is no constant of a profile",
         ),
         ('low = "0.2"', 'low = "0.95"', "needs 0 < low < start < high"),
-        ('low = "0.2"', 'low = "20 GB"', "'20 GB' is an amount of data"),
+        ('low = "0.2"', 'low = "20 GB"', "'20 GB' is a data size"),
         ('low = "0.2"', "", "fitted.scores_efficiency.low: is missing"),
         ("folds = 5", "", "folds: is missing"),
         ('= "links.nvlink-3.start"', '= "nothing"', "neither fitted nor fixed"),

@@ -201,7 +201,7 @@ def test_folders_and_patterns(write):
         (
             PLAN + '[[row]]\nmeasured = { step_time_s = "3 GB" }\n',
             13,
-            "'3 GB' is an amount of data, this takes a time",
+            "'3 GB' is a data size, expected a time",
         ),
         (PLAN + "[[row]]\nmeasured = { step_time_s = 0 }\n", 13, "must be above zero"),
         (PLAN + "[[row]]\nmeasured = { speedup = 2 }\n", 12, "relative_to"),

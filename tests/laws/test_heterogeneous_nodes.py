@@ -105,7 +105,7 @@ def test_a_node_only_has_to_hold_its_own_pipeline_stages():
 
 
 def test_a_precision_that_another_device_lacks_is_refused():
-    with pytest.raises(PlanError, match=f"{A100} does not offer fp8"):
+    with pytest.raises(PlanError, match=f"{A100} does not support fp8"):
         plan({"training.precision": "fp8"}, on={0: A100})
 
 

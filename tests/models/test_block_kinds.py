@@ -108,8 +108,8 @@ def test_what_a_file_has_and_is_not_counted_is_noted():
     whole = {"text_config": inner, "vision_config": {"hidden_size": 8}}
     model = build_from_config(json.dumps(whole), {"sequence_length": 64})
     assert model.notes == (
-        "vision_config left out: only the part for text is counted",
-        "num_nextn_predict_layers = 1 left out: layers that predict further tokens",
+        "vision_config not modelled: only the language model is counted",
+        "num_nextn_predict_layers = 1 not modelled: multi-token prediction layers",
     )
 
 

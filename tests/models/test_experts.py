@@ -192,17 +192,21 @@ def test_a_router_is_replicated_and_experts_are_divided():
 @pytest.mark.parametrize(
     ("name", "overrides", "message"),
     [
-        ("mixtral-8x7b", {"top_k": 9}, r"top_k: 9 exceed the 8 experts"),
+        ("mixtral-8x7b", {"top_k": 9}, r"top_k: 9 exceeds the number of experts"),
         ("mixtral-8x7b", {"experts": 0}, r"experts: 0 is below 1"),
-        ("mixtral-8x7b", {"dense_layers": 33}, r"dense_layers: 33 exceed the 32"),
+        (
+            "mixtral-8x7b",
+            {"dense_layers": 33},
+            r"dense_layers: 33 exceeds the number of layers",
+        ),
         ("mixtral-8x7b", {"capacity_factor": 0}, r"capacity_factor: 0.0 is not pos"),
         ("mixtral-8x7b", {"capacity_factor": "1"}, r"capacity_factor: '1' is not a n"),
         ("llama2-7b", {"top_k": 2}, r"experts: missing; a mixture of experts needs"),
-        ("gpt2", EXPERTS, r"experts: a mixture of experts is not for gpt"),
+        ("gpt2", EXPERTS, r"experts: MoE layers are not supported for the gpt"),
         ("llama2-7b", {"kv_rank": 64}, r"plain_width: missing; latent attention needs"),
-        ("deepseek-v3", {"kv_heads": 8}, r"kv_heads: 8 of 128 heads, but latent"),
+        ("deepseek-v3", {"kv_heads": 8}, r"kv_heads: latent .* with GQA"),
         ("deepseek-v3", {"kv_rank": 0}, r"kv_rank: 0 is below 1"),
-        ("qwen3-30b-a3b", {"feed_forward": 8}, r"feed_forward: every block has exp"),
+        ("qwen3-30b-a3b", {"feed_forward": 8}, r"feed_forward: has no effect, bec"),
     ],
 )
 def test_a_wrong_dimension_names_the_key(name, overrides, message):

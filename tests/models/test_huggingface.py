@@ -80,7 +80,7 @@ def test_a_learned_position_table_fixes_the_sequence_length():
     assert build_from_config(_text("gpt2")).tokens_per_sample == 1024
     assert build_from_config(_text("opt-125m")).tokens_per_sample == 2048
     with pytest.raises(
-        ValueError, match=r"sequence_length: is missing; .* up to 131072 tokens"
+        ValueError, match=r"sequence_length: is required, .* most 131072 tokens"
     ):
         build_from_config(_text("llama-3.1-8b"))
 
@@ -92,7 +92,7 @@ def test_overrides_replace_what_the_file_says():
     )
     assert (model.num_blocks, model.tokens_per_sample) == (4, 1024)
     assert model.family == "llama with experts"
-    with pytest.raises(ValueError, match=r"^heads: 7 do not divide hidden 4096"):
+    with pytest.raises(ValueError, match=r"^heads: hidden size 4096 .* by 7"):
         build_from_config(
             _text("mixtral-8x7b-v0.1"), {"sequence_length": 1, "heads": 7}
         )
@@ -144,9 +144,13 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
     ("name", "changes", "message"),
     [
         ("llama-3.1-8b", {"hidden_size": ...}, "hidden_size: is missing"),
-        ("llama-3.1-8b", {"hidden_size": "4k"}, 'hidden_size: "4k" is not a whole'),
-        ("llama-3.1-8b", {"hidden_size": 4096.5}, "hidden_size: 4096.5 is not a whole"),
-        ("llama-3.1-8b", {"hidden_size": True}, "hidden_size: true is not a whole"),
+        ("llama-3.1-8b", {"hidden_size": "4k"}, 'hidden_size: "4k" is not an integer'),
+        (
+            "llama-3.1-8b",
+            {"hidden_size": 4096.5},
+            "hidden_size: 4096.5 is not an integer",
+        ),
+        ("llama-3.1-8b", {"hidden_size": True}, "hidden_size: true is not an integer"),
         ("llama-3.1-8b", {"hidden_size": 0}, "hidden_size: 0 is below 1"),
         (
             "llama-3.1-8b",
@@ -158,7 +162,7 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
             {"attention_bias": 1},
             "attention_bias: 1 is neither true nor",
         ),
-        ("llama-3.1-8b", {"num_attention_heads": 7}, "heads: 7 do not divide hidden"),
+        ("llama-3.1-8b", {"num_attention_heads": 7}, "heads: hidden size .* by 7 att"),
         (
             "mistral-7b-v0.1",
             {"num_key_value_heads": ...},
@@ -166,22 +170,26 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
         ),
         ("gpt2", {"n_layer": ...}, "n_layer: is missing"),
         ("gpt2", {"n_embd": ...}, "n_embd: is missing"),
-        ("mixtral-8x7b-v0.1", {"num_experts_per_tok": 9}, "top_k: 9 exceed the 8"),
+        (
+            "mixtral-8x7b-v0.1",
+            {"num_experts_per_tok": 9},
+            "top_k: 9 exceeds the number",
+        ),
         (
             "qwen3-30b-a3b",
             {"mlp_only_layers": [0.5]},
-            r"mlp_only_layers: \[0.5\] is not a list of whole numbers",
+            r"mlp_only_layers: \[0.5\] is not a list of integers",
         ),
         ("opt-125m", {"word_embed_proj_dim": 512}, "word_embed_proj_dim: 512 is not m"),
         (
             "gpt2",
             {"model_type": "hyena", "architectures": None},
-            "model_type: 'hyena' is not modelled; give its dimensions",
+            "model_type: 'hyena' is not supported; set its dimensions",
         ),
         (
             "gpt2",
             {"model_type": ..., "architectures": []},
-            "model_type: is missing; one of arcee, bart",
+            "model_type: is missing; supported: arcee, bart",
         ),
     ],
 )

@@ -126,10 +126,10 @@ def test_kernels_left_out_are_those_of_the_framework(training, kernels):
 @pytest.mark.parametrize(
     ("name", "kernels", "said"),
     [
-        ("resnet50", "engine", "a convolutional network takes eager, fused-norm"),
-        ("llama3-8b", "fused-statistics", "a transformer takes library, eager"),
-        ("lstm-ptb-medium", "engine", "a recurrent network takes library, eager"),
-        ("dlrm-criteo-kaggle", "eager", "a recommendation model takes library"),
+        ("resnet50", "engine", "convolutional models support eager, fused-norm"),
+        ("llama3-8b", "fused-statistics", "transformers support library, eager"),
+        ("lstm-ptb-medium", "engine", "recurrent models support library, eager"),
+        ("dlrm-criteo-kaggle", "eager", "recommendation models support only library"),
     ],
 )
 def test_kernels_of_other_networks_are_refused(name, kernels, said):

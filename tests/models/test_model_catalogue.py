@@ -60,24 +60,36 @@ def test_grouped_heads_stay_grouped_and_plain_ones_follow():
 @pytest.mark.parametrize(
     ("name", "overrides", "message"),
     [
-        ("gpt2", {"heads": 7}, r"heads: 7 do not divide hidden 768 .*109\.7"),
-        ("llama2-70b", {"kv_heads": 7}, r"kv_heads: 7 do not divide heads 64"),
+        ("gpt2", {"heads": 7}, r"heads: hidden size 768 is not divisible by 7"),
+        ("llama2-70b", {"kv_heads": 7}, r"kv_heads: 64 .* not divisible by 7"),
         ("gpt2", {"layers": 0}, r"layers: 0 is below 1"),
-        ("gpt2", {"layers": 2.0}, r"layers: 2\.0 is not a whole number"),
-        ("gpt2", {"depth": 2}, r"depth: no such override; gpt2 takes layers, hidden"),
-        ("resnet50", {"layers": 2}, r"layers: .*resnet50 takes image, thinning"),
+        ("gpt2", {"layers": 2.0}, r"layers: 2\.0 is not an integer"),
+        (
+            "gpt2",
+            {"depth": 2},
+            r"depth: does not apply .*; gpt2 accepts layers, hidden",
+        ),
+        ("resnet50", {"layers": 2}, r"layers: .*resnet50 accepts image, thinning"),
         ("googlenet", {"image": 64}, r"image: .*googlenet has fixed dimensions"),
-        ("alexnet", {"image": 32}, r"image: a window of 3 does not fit maps of 1 x 1"),
-        ("llama2-7b", {"hidden": 64}, r"feed_forward: 11008 belongs to hidden 4096"),
+        ("alexnet", {"image": 32}, r"image: a kernel of size 3 .* maps of 1 x 1"),
+        (
+            "llama2-7b",
+            {"hidden": 64},
+            r"feed_forward: 11008 was chosen for hidden size 4096",
+        ),
         ("gpt", {"layers": 2}, r"hidden: missing; gpt needs layers, hidden"),
         ("llama", DIMENSIONS, r"feed_forward: missing; llama needs"),
         ("mlp", {}, r"widths: missing"),
         ("mlp", {"widths": "784"}, r"widths: '784' is not a list"),
-        ("mlp", {"widths": [784]}, r"widths: \[784\] are fewer than"),
+        ("mlp", {"widths": [784]}, r"widths: \[784\] needs at least"),
         ("mlp", {"widths": [784, 0]}, r"widths: 0 is below 1"),
-        ("mlp", {"layers": 2}, r"layers: no such override; mlp takes widths"),
-        ("gpt2", {"family": "gpt"}, r"family: gpt2 is a published model"),
-        ("mine", {"family": "rnn"}, r"family: 'rnn' is none of gpt, bert, llama, mlp"),
+        ("mlp", {"layers": 2}, r"layers: does not apply.*mlp accepts widths"),
+        ("gpt2", {"family": "gpt"}, r"family: gpt2 is a catalogue model"),
+        (
+            "mine",
+            {"family": "rnn"},
+            r"family: 'rnn' is not one of gpt, bert, llama, mlp",
+        ),
     ],
 )
 def test_a_wrong_override_names_the_field_and_the_remedy(name, overrides, message):
@@ -87,7 +99,7 @@ def test_a_wrong_override_names_the_field_and_the_remedy(name, overrides, messag
 
 def test_an_unknown_name_suggests_the_nearest():
     with pytest.raises(
-        UnknownModel, match=r"'resnet-50' is unknown; nearest: resnet50"
+        UnknownModel, match=r"unknown model 'resnet-50'; nearest: resnet50"
     ):
         build("resnet-50")
     with pytest.raises(UnknownModel, match=r"known: lenet-5"):

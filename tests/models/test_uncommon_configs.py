@@ -39,12 +39,12 @@ def test_a_decoder_reads_source_and_target():
     names = [layer.name for layer in model.layers[1:-1]]
     assert names == ["encoder block"] * 12 + ["decoder block"] * 12
     assert model.notes == (
-        "a sample is 64 tokens that are read, and as many that are written",
+        "each sample has 64 encoder tokens and as many decoder tokens",
     )
 
 
 def test_both_sides_have_a_number_of_layers():
-    with pytest.raises(ValueError, match="layers: 24 blocks belong to an encoder and"):
+    with pytest.raises(ValueError, match="layers: the 24 layers are split between"):
         _built(FLAN_T5_BASE, layers=12)
 
 
@@ -79,7 +79,7 @@ def test_every_block_of_a_search_has_its_own_parts():
     model = _built(config)
     assert model.parameters == sum(parts) + 2 * words * hidden + hidden
     assert model.num_blocks == 4
-    with pytest.raises(ValueError, match=r"block_configs: \[3\] is not a list of tab"):
+    with pytest.raises(ValueError, match=r"block_configs: \[3\] is not a list of obj"):
         _built(config | {"block_configs": [3]})
 
 
@@ -129,14 +129,14 @@ def test_a_layer_of_kimi_k3_has_the_parameters_of_its_tensors():
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        ({"architecture": "resnet50"}, 'describes resnet50; write name = "resnet50"'),
+        ({"architecture": "resnet50"}, 'describes resnet50; set name = "resnet50"'),
         (
             {"model_type": "resnet", "layer_type": "basic", "depths": [2, 2, 2, 2]},
-            'describes resnet18; write name = "resnet18"',
+            'describes resnet18; set name = "resnet18"',
         ),
         (
             {"model_type": "vit", "image_size": 224},
-            "model_type: 'vit' reads images, and files of those are not; `simulate li",
+            "model_type: 'vit' is a vision model, .* from `simulate list models`",
         ),
     ],
 )
@@ -155,5 +155,5 @@ def test_a_head_that_is_not_its_own_is_said():
         "num_attention_heads": 2,
         "vocab_size": 50,
     }
-    note = "RobertaForSequenceClassification: the head is that of training on text"
+    note = "RobertaForSequenceClassification: modelled with a language-modelling"
     assert _built(config).notes[0].startswith(note)

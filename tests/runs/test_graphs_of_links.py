@@ -92,7 +92,7 @@ def test_dedicated_servers_need_hosts_of_the_graph(run):
 @pytest.mark.parametrize("scheme", ["asynchronous", "gossip"])
 def test_a_cut_network_is_said_to_be_cut(run, scheme):
     cut = [["host 0", "host 1"], ["host 4", "host 5"]]
-    with pytest.raises(Infeasible, match="is cut by 2 failed cables"):
+    with pytest.raises(Infeasible, match="is partitioned by 2 failed links"):
         run(scheme, **{N + "topology": "ring", N + "failed": cut})
 
 

@@ -55,7 +55,7 @@ def test_adapters_may_stand_beside_queries_keys_and_values_alone():
 
 def test_adapter_matrices_need_a_rank():
     changes = {"model.adapter_rank": None, "model.adapter_matrices": "qkv"}
-    with pytest.raises(PlanError, match="no adapters without adapter_rank"):
+    with pytest.raises(PlanError, match="LoRA targets require adapter_rank"):
         plan().replace(changes)
 
 
@@ -98,5 +98,5 @@ def test_both_ways_are_summed_forward_and_back(kernels, passes):
 
 
 def test_parameters_that_do_not_learn_are_not_divided():
-    with pytest.raises(PlanError, match="adapters stand beside what does not"):
+    with pytest.raises(PlanError, match="LoRA with ZeRO-3/FSDP is not"):
         plan(zero=3)

@@ -276,7 +276,7 @@ def test_an_expectation_that_breaks_is_exit_code_4(simulate):
     code, out, err = simulate(MLP, "--set", "expect.step_time=< 1 ns")
     assert code == 4
     assert out
-    assert "expect.step_time: wanted < 1.00 ns, predicted" in err
+    assert "expect.step_time: expected < 1.00 ns, predicted" in err
 
 
 def test_out_of_memory_is_exit_code_3_with_a_report(simulate):

@@ -179,7 +179,7 @@ def test_switches_that_are_not_there_cannot_add_and_auto_does_not_ask_them():
 
 def test_a_cut_network_is_infeasible():
     cut = [["host 0", "host 1"], ["host 2", "host 3"]]
-    with pytest.raises(Infeasible, match="cut by 2 failed cables"):
+    with pytest.raises(Infeasible, match="partitioned by 2 failed links"):
         predicted("ring", changes={"cluster.network.failed": cut}.items())
 
 

@@ -108,15 +108,15 @@ def test_numbers_are_json(plan):
         ("collective.algorithm=rin", "did you mean 'ring'"),
         ("collective.algorithm=ring + ring", "names 2 for 1 patterns"),
         ("collective.ranks=9", "9 ranks on 8 devices"),
-        ("collective.size=64", "takes text with a unit"),
+        ("collective.size=64", "expected a string with a unit"),
         ("collective.size=1e30 EB", "must be at most 1 EiB, got '1e30 EB'"),
         ("collective.sise=64 MB", "did you mean 'size'"),
         ("collective.protocol=ll", "nvlink-3 has no 'll' in this profile"),
         ("cluster.profile=a101", "did you mean 'a100'"),
-        ("model.name=gpt2", "a table of another kind of plan"),
+        ("model.name=gpt2", "belongs to a different kind of plan"),
         ("collective.servers=9", "servers"),
         ("collective.ring_order=rank", 'on a "switch" every pair has a path'),
-        ("collective.ring_order=[0, 0]", "has node 0 twice"),
+        ("collective.ring_order=[0, 0]", "lists node 0 twice"),
         ("cluster.jitter=0.1", "one collective has none"),
     ],
 )
@@ -140,7 +140,7 @@ def test_a_collective_is_no_job_in_the_background():
     other = {"plan": str(PATH), "first_node": 0}
     network = {"topology": "star", "link": "infiniband-hdr"}
     changes = {"nodes": 2, "network": network, "background": [other]}
-    with pytest.raises(PlanError, match="here a plan of training is needed"):
+    with pytest.raises(PlanError, match="a training plan is required here"):
         CollectivePlan.load(PATH).replace(
             {f"cluster.{key}": value for key, value in changes.items()}
         )

@@ -70,5 +70,5 @@ def test_one_device_is_not_crowded():
 def test_a_step_is_measured_whole_or_by_stage():
     times = {f"stage_times.{key}": "1 s" for key in ("forward", "transfer")}
     times |= {f"stage_times.backward_{key}": "1 s" for key in ("input", "weight")}
-    with pytest.raises(PlanError, match="both say how long"):
+    with pytest.raises(PlanError, match="also sets compute times"):
         plan(**times)

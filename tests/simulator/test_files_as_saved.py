@@ -63,9 +63,9 @@ def test_columns_are_found_in_other_letters_and_below_a_hint_for_excel(tmp_path)
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ('{"train_batch_size": 256}', "is JSON, and a plan is TOML"),
+        ('{"train_batch_size": 256}', "is JSON, but a plan must be TOML"),
         ("#!/bin/bash\ntorchrun train.py --tp 8\n", "is a script"),
-        ("# nThread 1 nGpus 8 minBytes 8\n#  size  count\n", "is a log of nccl-tests"),
+        ("# nThread 1 nGpus 8 minBytes 8\n#  size  count\n", "is an nccl-tests log"),
         ('<?xml version="1.0"?>\n<graphml/>', "is XML"),
         ("model:\n  name: resnet50\n", "is YAML"),
         ("import torch\n", "is Python"),

@@ -36,8 +36,8 @@ def test_both_engines_agree_on_a_pipeline_of_unlike_blocks(tmp_path):
 @pytest.mark.parametrize(
     ("split", "message"),
     [
-        ({"context": 2}, "state block of nemotron_h carries a state from token"),
-        ({"tensor": 8}, "8 tensor ranks do not divide heads = 4"),
+        ({"context": 2}, "not supported for the recurrent .* state block of"),
+        ({"tensor": 8}, "heads = 4 .* not divisible by TP size 8"),
     ],
 )
 def test_splits_that_make_no_sense_are_refused_by_name(tmp_path, split, message):

@@ -122,8 +122,8 @@ def test_fewer_copies_over_a_slow_network_are_faster():
 @pytest.mark.parametrize(
     ("keys", "problem"),
     [
-        ({"expert_neighbours": 3}, "groups of 3 do not divide 8 expert devices"),
-        ({"expert_nodes": 2}, "no groups limit them"),
+        ({"expert_neighbours": 3}, "EP size 8 is not divisible .* size 3"),
+        ({"expert_nodes": 2}, "requires hierarchical dispatch"),
     ],
 )
 def test_groups_that_do_not_fit_are_told(keys, problem):

@@ -129,13 +129,13 @@ def test_a_fixed_point_plan_runs_on_a_device_with_such_a_rate():
 @pytest.mark.parametrize(
     ("training", "device", "problem"),
     [
-        ({"precision": "fp8"}, "a100-sxm4-80gb", "does not offer fp8"),
-        ({"precision": "fixed16"}, H100, "does not offer fixed16"),
-        ({"precision": "bf16", "fraction": 8}, H100, "have no fixed point"),
+        ({"precision": "fp8"}, "a100-sxm4-80gb", "does not support fp8"),
+        ({"precision": "fixed16"}, H100, "does not support fixed16"),
+        ({"precision": "bf16", "fraction": 8}, H100, "only to fixed-point formats"),
         (
             {"precision": "fixed16", "gradient_precision": "fp32"},
             "diannao",
-            "fixed-point training has one format",
+            "fixed-point training uses a single format",
         ),
     ],
 )

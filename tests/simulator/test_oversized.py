@@ -18,8 +18,8 @@ from rehearsal.topologies.profile_file import UnknownProfileError, load_profile
     [
         ("[model]\n" + "".join(f"k{n} = 1\n" for n in range(100_000)), "250 keys"),
         ("".join(f"[t{n}]\n" for n in range(100_000)), "more than 250 tables"),
-        (f"[{'.'.join('a' * 100_000)}]\n", "more than 32 names"),
-        (f"{'.'.join('a' * 900)} = 1\n", "more than 32 names"),
+        (f"[{'.'.join('a' * 100_000)}]\n", "more than 32 parts"),
+        (f"{'.'.join('a' * 900)} = 1\n", "more than 32 parts"),
     ],
 )
 def test_plans_that_no_one_writes(tmp_path, text, problem):
@@ -61,7 +61,7 @@ def test_a_bound_with_a_million_blanks_is_refused(tmp_path):
     path = tmp_path / "plan.toml"
     blanks = " " * 1_000_000
     path.write_text(f'{PLAN}[expect]\nstep_time = "< 2{blanks}s "\n')
-    with pytest.raises(PlanError, match="is no quantity"):
+    with pytest.raises(PlanError, match="is not a quantity"):
         Plan.load(path)
 
 
@@ -79,7 +79,7 @@ def test_graphs(tmp_path):
     path = tmp_path / "graph.json"
     nodes = ", ".join(f'{{"id": {n}}}' for n in range(131_073))
     path.write_text(f'{{"nodes": [{nodes}], "edges": []}}')
-    with pytest.raises(GraphError, match="131,073 nodes; at most 131,072"):
+    with pytest.raises(GraphError, match="131,073 nodes; the limit is 131,072"):
         from_file(path=path, bandwidth=1.0, latency=0.0)
     large = tmp_path / "graph.graphml"
     large.write_text("<graphml>" + " " * 8_000_000)

@@ -66,7 +66,7 @@ def test_what_was_worked_out_is_worked_out_again_after_a_change(gpt):
 
 def test_an_explicit_data_degree_is_checked_not_replaced(gpt):
     plan = gpt.replace({"parallelism.data": 8})
-    with pytest.raises(PlanError, match="4 tensor x 8 pipeline x 8 data = 256 devices"):
+    with pytest.raises(PlanError, match="TP 4 x PP 8 x DP 8 = 256 GPUs"):
         plan.replace({"parallelism.tensor": 4})
     assert plan.replace({"parallelism.data": None}) == gpt
 

@@ -98,7 +98,7 @@ def test_messages_speak_of_plans_not_of_python(path):
         ),
         (
             b"#" * 10_000_001,
-            "1:1: file: is larger than 10 MB, which no plan is",
+            "1:1: file: exceeds the size limit of 10 MB for a plan",
         ),
         (
             b"[batch]\nmicro = " + b"9" * 5000,
@@ -135,8 +135,8 @@ def test_a_missing_folder_and_a_file_as_folder(tmp_path):
 
 def test_a_folder_is_answered_with_the_plans_in_it(tmp_path):
     (tmp_path / "a.toml").touch()
-    remedy = "name a file in it: a.toml"
-    assert fault_lines(tmp_path) == [f"1:1: file: is a folder, not a plan; {remedy}"]
+    remedy = "choose a file in it: a.toml"
+    assert fault_lines(tmp_path) == [f"1:1: file: is a directory, not a plan; {remedy}"]
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_a_folder_is_answered_with_the_plans_in_it(tmp_path):
     [
         (
             PermissionError(13, "Permission denied"),
-            "1:1: file: may not be read; check its permissions",
+            "1:1: file: permission denied; check the file's permissions",
         ),
         (
             OSError(5, "Input/output error"),
@@ -175,20 +175,20 @@ def test_a_name_that_is_too_long():
         (
             "parallelism.tensor=7",
             (
-                "--set parallelism.tensor=7: parallelism.data: 7 tensor x 8 pipeline = "
-                "56 devices a replica, but *; tensor = 8 would fit"
+                "--set parallelism.tensor=7: parallelism.data: the GPU count * is not "
+                "divisible by TP 7 x PP 8 = 56 *; try tensor = 8"
             ),
         ),
         (
             "cluster.network.bandwidth=25 GB",
-            "--set cluster.network.bandwidth=25 GB: '25 GB' is an amount of data; *",
+            "--set cluster.network.bandwidth=25 GB: '25 GB' is a data size; *",
         ),
         (
             'parallelism.layers=[{ match = "*", recompute = "no" }]',
             "--set parallelism.layers=*: parallelism.layers[[]0].recompute: unknown *",
         ),
         ("modl.name=x", "--set modl.name=x: modl: unknown key 'modl'; did you *"),
-        ("parallelism=8", "--set parallelism=8: takes a table, got 8; its keys *"),
+        ("parallelism=8", "--set parallelism=8: expected a table, got 8; its keys *"),
         (
             "cluster.device.name=x",
             "--set cluster.device.name=x: 'cluster.device' holds a value, not a table",
@@ -205,7 +205,7 @@ def test_faults_of_the_command_line_say_which_option(override, expected):
 
 
 def test_an_option_without_a_value():
-    with pytest.raises(PlanError, match="write --set KEY=VALUE, such as"):
+    with pytest.raises(PlanError, match="form KEY=VALUE; for example"):
         Plan.load(GPT, ["parallelism.tensor"])
 
 
@@ -213,7 +213,7 @@ def test_a_mapping_without_a_file_has_keys_and_no_places():
     with pytest.raises(PlanError) as caught:
         Plan.from_mapping({"model": {"name": "gpt2"}, "batch": 3})
     assert str(caught.value).splitlines() == [
-        "batch: takes a table, got 3; its keys are: global, micro",
+        "batch: expected a table, got 3; its keys are: global, micro",
         (
             "cluster: the table is missing; add [cluster] with device = "
             '"a100-sxm4-80gb", nodes and devices_per_node'
@@ -226,11 +226,11 @@ def test_a_pyproject_is_not_offered_as_a_plan(tmp_path):
     (tmp_path / "pyproject.toml").touch()
     (tmp_path / "gpt.toml").touch()
     (found,) = fault_lines(tmp_path / "resnet.toml")
-    assert found.endswith("does not exist; plans in that folder: gpt.toml")
+    assert found.endswith("does not exist; plans in that directory: gpt.toml")
 
 
 def test_an_override_in_python_is_named():
-    with pytest.raises(PlanError, match=r"override batch\.micro='two': takes a whole"):
+    with pytest.raises(PlanError, match=r"override batch\.micro='two': expected an"):
         Plan.load(GPT).replace({"batch.micro": "two"})
 
 

@@ -294,7 +294,7 @@ def test_another_job_is_a_plan_beside_the_plan(tmp_path):
     made = Plan.load(path)
     (traffic,) = made.cluster.background
     assert other_job(traffic).cluster.nodes == 4
-    with pytest.raises(PlanError, match=r"13 \+ 4 nodes = 17, the network has 16"):
+    with pytest.raises(PlanError, match=r"13 \+ 4 = 17 hosts, but the network has 16"):
         Plan.load(path, [f"cluster.background=[{{plan='{other}', first_node=13}}]"])
 
 
@@ -312,11 +312,11 @@ def jobs(folder, *first_nodes, nodes=16):
 @pytest.mark.parametrize(
     ("first_nodes", "message"),
     [
-        ([6], r"nodes 6-7 are this plan's own; first_node = 8"),
-        ([7], r"node 7 is this plan's own; first_node = 8"),
+        ([6], r"nodes 6-7 are used by this job; try first_node = 8"),
+        ([7], r"node 7 is used by this job; try first_node = 8"),
         ([None], r"first_node: is missing; add first_node = 8"),
-        ([8, 9], r"node 9 is one of 'other.toml'; first_node = 10"),
-        ([8, 10, 10], r"nodes 10-11 are those of 'other.toml'; first_node = 12"),
+        ([8, 9], r"node 9 is used by 'other.toml'; try first_node = 10"),
+        ([8, 10, 10], r"nodes 10-11 are used by 'other.toml'; try first_node = 12"),
     ],
 )
 def test_jobs_do_not_sit_on_the_same_nodes(tmp_path, first_nodes, message):
@@ -325,7 +325,7 @@ def test_jobs_do_not_sit_on_the_same_nodes(tmp_path, first_nodes, message):
 
 
 def test_where_no_nodes_are_free_another_job_needs_a_larger_network(tmp_path):
-    with pytest.raises(PlanError, match=r"is missing; a larger network"):
+    with pytest.raises(PlanError, match=r"is missing; use a larger network"):
         Plan.from_mapping(jobs(tmp_path, None, nodes=32))
 
 
@@ -335,7 +335,7 @@ def test_pulses_closer_than_anything_is_timed_are_a_steady_flow():
     mapping["cluster"]["background"] = [pulse]
     assert Plan.from_mapping(mapping)
     mapping["cluster"]["background"] = [pulse | {"period": "1 us"}]
-    message = r'period: as good as a steady flow; rate = "1.00 TB/s"'
+    message = r'period: .* continuous flow; .* rate = "1.00 TB/s"'
     with pytest.raises(PlanError, match=message):
         Plan.from_mapping(mapping)
 

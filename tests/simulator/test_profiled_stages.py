@@ -56,5 +56,5 @@ def test_steps_follow_each_other_where_the_norm_is_checked_afterwards():
 
 
 def test_times_need_units():
-    with pytest.raises(PlanError, match="write it in quotes"):
+    with pytest.raises(PlanError, match="put it in quotes"):
         plan(pipeline=2).replace({"stage_times.forward": 3})

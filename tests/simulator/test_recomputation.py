@@ -55,7 +55,7 @@ def test_one_micro_batch_on_one_stage_that_is_kept_is_not_computed_again():
 
 
 def test_both_need_full_recomputation():
-    with pytest.raises(PlanError, match="is of full recomputation"):
+    with pytest.raises(PlanError, match="requires full activation"):
         plan().replace({"parallelism.recompute_early": True})
 
 
@@ -110,8 +110,11 @@ def test_torch_stops_and_megatron_does_not():
 @pytest.mark.parametrize(
     ("other", "problem"),
     [
-        ({"parallelism.recompute_early": True}, "computed to their end"),
-        ({"parallelism.zero": 3, "parallelism.gather": "weight"}, "to their end"),
+        ({"parallelism.recompute_early": True}, "recomputes the whole stage"),
+        (
+            {"parallelism.zero": 3, "parallelism.gather": "weight"},
+            "recomputes whole layers",
+        ),
     ],
 )
 def test_what_computes_whole_blocks_does_not_stop(other, problem):

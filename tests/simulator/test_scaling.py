@@ -192,7 +192,7 @@ def test_an_invalid_point_stays_in_the_table_with_its_reason(gpt):
     scaling = scale(gpt, {NODES: [4, 8]})
     bad, good = scaling.points
     assert (bad.status, bad.measures, bad.plan) == ("invalid", None, None)
-    assert bad.reason.startswith("parallelism.data: 8 tensor x 8 pipeline = 64 devices")
+    assert bad.reason.startswith("parallelism.data: the GPU count 4 x 8 = 32 is not")
     assert bad.reason in " ".join(scaling.text().split())
     assert good.is_feasible
     assert scaling.reference is good.measures
@@ -415,7 +415,7 @@ def test_the_text_fits_a_terminal_and_says_a_reason_once(resnet):
     over = {NODES: [1, 3], "parallelism.tensor": [1, 2], "cluster.network.link": LINKS}
     text = scale(resnet, over).text()
     assert max(map(len, text.splitlines())) <= 80
-    assert text.count("no operator that 2 tensor ranks can") == 1
+    assert text.count("has no layer that") == 1
 
 
 def test_of_as_many_devices_the_fastest_is_shown_first(resnet):
@@ -545,7 +545,7 @@ def test_choices_that_cost_the_same_are_compared(resnet):
     [
         ("tp", "did you mean parallelism.tensor?"),
         ("nodes", "did you mean cluster.nodes?"),
-        ("cluster.network", "write one of its keys: cluster.network.topology"),
+        ("cluster.network", "use one of its keys: cluster.network.topology"),
         ("parallelism.pp_size", "did you mean parallelism.pipeline?"),
         ("parallel.lr", "remove it"),
         ("xyz.xyz", "`simulate schema --markdown` lists all keys"),

@@ -111,7 +111,7 @@ def test_the_two_ranks_in_the_middle_begin_apart():
 
 @pytest.mark.parametrize("name", sorted(set(SCHEDULES) - set(PAIRED)))
 def test_other_schedules_refuse_pairs(name):
-    with pytest.raises(PlanError, match="no forward and backward can run as one"):
+    with pytest.raises(PlanError, match="cannot overlap a forward with a backward"):
         plan(pipeline=4, microbatches=8, layers=8, schedule=name).replace(
             {"parallelism.overlap_passes": True}
         )

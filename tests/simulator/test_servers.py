@@ -275,11 +275,11 @@ def test_a_server_on_a_ring_hears_half_of_the_farthest_worker_on_either_side():
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"synchronization.servers": 3}, "3 servers, each on a node"),
-        ({"parallelism.zero": 1}, "divided states are not built together"),
+        ({"synchronization.servers": 3}, "3 parameter servers need one node each"),
+        ({"parallelism.zero": 1}, "not supported with ZeRO/FSDP sharding"),
         (
             {"synchronization.scheme": "all-reduce", "synchronization.pull": ORDERS[1]},
-            "all-reduce has none",
+            "but scheme is all-reduce",
         ),
     ],
 )

@@ -172,7 +172,7 @@ def test_one_query_alone_reads_all_centroids(deep1b):
         (["shards=3"], "3 shards do not divide 4 devices"),
         (["cells=1000", "multi_index=true"], "needs a square number of cells"),
         (["vectors=5"], "10 neighbours exceed the 5 vectors"),
-        (["scan_rate=5"], "takes text with a unit"),
+        (["scan_rate=5"], "expected a string with a unit"),
         (["vectors="], "similarity_search.vectors"),
     ],
 )
@@ -185,7 +185,7 @@ def test_what_is_refused(changes, said, capsys):
 
 
 def test_tables_of_other_plans_are_refused(deep1b):
-    with pytest.raises(PlanError, match="table of another kind of plan"):
+    with pytest.raises(PlanError, match="to a different kind of plan"):
         deep1b.replace({"model.name": "gpt2"})
     with pytest.raises(PlanError, match="has no effect on a similarity search"):
         deep1b.replace({"cluster.jitter": 0.1})

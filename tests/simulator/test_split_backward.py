@@ -119,7 +119,7 @@ def test_zb_h2_keeps_twice_as_much_and_zb_h1_no_more_than_1f1b():
     [
         ({"schedule": "zb-v", "microbatches": 6, "layers": 8}, "at least 2 x 4 = 8"),
         ({"schedule": "dualpipe", "microbatches": 9}, "even number of micro-batches"),
-        ({"schedule": "zb-h1", "chunks": 2}, "need the interleaved schedule"),
+        ({"schedule": "zb-h1", "chunks": 2}, "require the interleaved schedule"),
     ],
 )
 def test_plans_whose_schedule_does_not_fit(choices, fault):

@@ -69,10 +69,10 @@ def test_a_large_vocabulary_moves_blocks_from_the_last_stage():
     ("change", "fault"),
     [
         ({"stages": [4, 4]}, "has 2 entries, but there are 4 stages"),
-        ({"stages": [4, 4, 4, 5]}, "counts 17 blocks, but gpt has 16"),
-        ({"stages": [8, 0, 4, 4]}, "leaves stage 1 without a layer"),
-        ({"stages": [4] * 4, "balance": "time"}, "leave one of the two out"),
-        ({"pipeline": 3, "data": 1}, "16 blocks"),
+        ({"stages": [4, 4, 4, 5]}, "sums to 17 layers, but gpt has 16"),
+        ({"stages": [8, 0, 4, 4]}, "stage 1 would have no layers"),
+        ({"stages": [4] * 4, "balance": "time"}, "remove one of them"),
+        ({"pipeline": 3, "data": 1}, "16 layers"),
     ],
 )
 def test_stages_that_do_not_fit(change, fault):

@@ -107,7 +107,7 @@ def test_a_sheet_needs_no_profile_and_no_source(tmp_path):
         ("fp32 =", "fp23 =", "7:1: peak.fp23: unknown key", "'fp32'?"),
         ("44 TFLOP/s", "44 TB/s", "7:1: peak.fp32: ", "TFLOP/s"),
         ("[peak]", 'profile = "h10"\n[peak]', "6:1: profile: ", "'h100'?"),
-        ("[peak]", "num_units = 1.5\n[peak]", "6:1: num_units: ", "whole number"),
+        ("[peak]", "num_units = 1.5\n[peak]", "6:1: num_units: ", "an integer"),
         ("[peak]", "peer_to_peer = false\n[peak]", "6:1: peer_to_peer: ", "host = "),
         ('"nvlink-4"', "nvlink-4", "4:10: syntax: ", 'fabric = "nvlink-4"'),
     ],
@@ -127,7 +127,7 @@ def test_all_faults_are_told_at_once(faults_of):
 
 def test_a_file_of_something_else_is_no_sheet(faults_of):
     (told,) = faults_of("[batch]\nglobal = 4\n")
-    assert "my-gpu.toml holds no device" in told
+    assert "my-gpu.toml does not define a device" in told
     assert "memory_bandwidth" in told
 
 

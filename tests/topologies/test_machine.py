@@ -142,7 +142,7 @@ def test_one_node_alone_has_no_network():
     assert machine.routes([(0, 4)]).latency.tolist() == [2.0]
     assert (
         machine.describe()
-        == "1 node of a hybrid-cube-mesh of 8 devices, 4 adapters\none node"
+        == "1 node of a hybrid-cube-mesh of 8 devices, 4 NICs\none node"
     )
 
 
@@ -150,7 +150,7 @@ def test_figures_and_text_are_those_of_the_network():
     machine = machine_of()
     assert figures(machine.wiring.network) == machine.figures
     assert machine.describe().splitlines() == [
-        "3 nodes of a hybrid-cube-mesh of 8 devices, 4 adapters",
+        "3 nodes of a hybrid-cube-mesh of 8 devices, 4 NICs",
         machine.wiring.describe(),
     ]
 
@@ -166,7 +166,7 @@ def test_figures_are_of_a_network_without_its_failed_links():
 def test_fewer_nodes_than_hosts_may_be_used():
     machine = machine_of(graph=GRAPHS[2], num_nodes=5)
     assert machine.num_endpoints == 40
-    with pytest.raises(GraphError, match=r"devices are 0 … 39"):
+    with pytest.raises(GraphError, match=r"device indices are 0 to 39"):
         machine.routes([(0, 40)])
 
 
@@ -188,9 +188,9 @@ def test_a_failed_link_between_nodes_is_gone_round_or_cuts():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"num_nodes": 4}, "4 nodes on 3 hosts"),
-        ({"num_nodes": -1}, "nodes on 3 hosts"),
-        ({"node": ("full", 4, 0, PCIE)}, "without adapters"),
+        ({"num_nodes": 4}, "4 nodes cannot be placed on 3 hosts"),
+        ({"num_nodes": -1}, "nodes cannot be placed on 3 hosts"),
+        ({"node": ("full", 4, 0, PCIE)}, "have no NICs"),
     ],
 )
 def test_what_makes_no_machine_is_refused(options, message):

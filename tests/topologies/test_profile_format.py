@@ -51,7 +51,9 @@ def test_unknown_keys(tmp_path, text, key):
 def test_a_later_format_is_refused(tmp_path, text):
     path = tmp_path / "machine.toml"
     path.write_text(f"format = 2\n{text}")
-    with pytest.raises(UnknownProfileError, match="format is 2; this version reads 1"):
+    with pytest.raises(
+        UnknownProfileError, match="version 2; this release reads version 1"
+    ):
         load_profile(str(path))
 
 
@@ -69,11 +71,15 @@ def test_profiles_have_known_keys_only():
         (
             "is_complete = true",
             'format = "1"',
-            "format: takes a whole .* without quotes",
+            "format: expected an integer.* without quotes",
         ),
         ("num_units = 1", 'num_units = "1"', "device.num_units: .* 1 without quotes"),
-        ("is_complete = true", 'blocking = "false"', "blocking: takes true or false"),
-        ("is_complete = true", 'algorithms = "ring"', "algorithms: takes an array"),
+        (
+            "is_complete = true",
+            'blocking = "false"',
+            "blocking: expected true or false",
+        ),
+        ("is_complete = true", 'algorithms = "ring"', "algorithms: expected an array"),
         ('host_step = "0 s"', 'host_step = "5"', "constants.host_step: .*'5 us'"),
         ('host_step = "0 s"', "host_step = 5", "constants.host_step: .*'5 us'"),
     ],

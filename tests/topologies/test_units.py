@@ -60,25 +60,25 @@ def test_parse_is_exact_in_base_units(text, unit, expected):
 
 
 TAKES = {
-    "s": "this takes a time, such as '1.5 us'",
-    "B": "this takes an amount of data, such as '80 GB'",
-    "B/s": "this takes a data rate, such as '400 Gbit/s'",
-    "FLOP": "this takes an amount of arithmetic, such as '2 TFLOP'",
-    "FLOP/s": "this takes a rate of arithmetic, such as '312 TFLOP/s'",
-    "1": "this takes a plain number, such as '0.5' or '50 %'",
+    "s": "expected a time, such as '1.5 us'",
+    "B": "expected a data size, such as '80 GB'",
+    "B/s": "expected a data rate, such as '400 Gbit/s'",
+    "FLOP": "expected a FLOP count, such as '2 TFLOP'",
+    "FLOP/s": "expected a FLOP rate, such as '312 TFLOP/s'",
+    "1": "expected a plain number, such as '0.5' or '50 %'",
 }
 
 
 @pytest.mark.parametrize(
     ("text", "unit", "problem"),
     [
-        ("80 GB", "s", "is an amount of data"),
+        ("80 GB", "s", "is a data size"),
         ("1.5 us", "B", "is a time"),
-        ("80 GB", "B/s", "is an amount of data"),
-        ("989 TFLOPS", "FLOP", "is a rate of arithmetic"),
+        ("80 GB", "B/s", "is a data size"),
+        ("989 TFLOPS", "FLOP", "is a FLOP rate"),
         ("50 GB/s", "FLOP/s", "is a data rate"),
-        ("2 TFLOP", "FLOP/s", "is an amount of arithmetic"),
-        ("3 GiB", "1", "is an amount of data"),
+        ("2 TFLOP", "FLOP/s", "is a FLOP count"),
+        ("3 GiB", "1", "is a data size"),
         ("50 %", "s", "is a plain number"),
         ("400 gbps", "B/s", "has the unknown unit 'gbps' (did you mean 'Gbps'?)"),
         ("3 GBs", "B", "has the unknown unit 'GBs' (did you mean 'GB'?)"),
@@ -109,16 +109,16 @@ def test_refusal_says_what_is_wrong_and_what_belongs_here(text, unit, problem):
     ("unit", "kind", "first", "second"),
     [
         ("s", "a time", "5 us", "5 ms"),
-        ("B", "an amount of data", "5 GB", "5 GiB"),
+        ("B", "a data size", "5 GB", "5 GiB"),
         ("B/s", "a data rate", "5 Gbit/s", "5 GB/s"),
-        ("FLOP", "an amount of arithmetic", "5 GFLOP", "5 TFLOP"),
-        ("FLOP/s", "a rate of arithmetic", "5 GFLOP/s", "5 TFLOP/s"),
+        ("FLOP", "a FLOP count", "5 GFLOP", "5 TFLOP"),
+        ("FLOP/s", "a FLOP rate", "5 GFLOP/s", "5 TFLOP/s"),
     ],
 )
 def test_bare_number_is_refused_with_two_spellings_that_work(unit, kind, first, second):
     with pytest.raises(UnitError) as error:
         parse_quantity("5", unit)
-    advice = f"this takes {kind}, such as '{first}' or '{second}'"
+    advice = f"expected {kind}, such as '{first}' or '{second}'"
     assert str(error.value) == f"'5' has no unit, {advice}"
     assert parse_quantity(first, unit) != parse_quantity(second, unit)
 

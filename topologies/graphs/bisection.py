@@ -48,14 +48,17 @@ def bisection(network: Network) -> Bisection:
         return Bisection(0.0, (), is_exact=True, method="a single host")
     if network.half:
         width = cut_bandwidth(network, network.half)
-        method = "minimum cut at the half known for this family"
+        method = "minimum cut of the known optimal partition for this topology"
         return Bisection(width, network.half, is_exact=True, method=method)
     if network.num_hosts <= MAX_ENUMERATED:
         width, half = _least(network, _all_halves(network.num_hosts))
-        method = "minimum over all even cuts"
+        method = "minimum over all balanced cuts"
         return Bisection(width, half, is_exact=True, method=method)
     width, half = _least(network, _guesses(network))
-    method = "upper bound: hosts in order, and halved by the Fiedler vector with swaps"
+    method = (
+        "upper bound: the best of the rank-order cut and a refined spectral (Fiedler)"
+        " cut"
+    )
     return Bisection(width, half, is_exact=False, method=method)
 
 

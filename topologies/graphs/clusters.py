@@ -39,13 +39,19 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
     """
     require(
         holds=min(servers, rails, groups) >= 1 and servers % groups == 0,
-        otherwise=f"{servers} servers, {rails} rails, {groups} groups; "
-        "all are at least 1, and groups divides servers",
+        otherwise=(
+            f"invalid rail-optimized network with {servers} servers, {rails} rails and"
+            f" {groups} groups; each must be at least 1, and the servers must be"
+            " divisible into the groups"
+        ),
     )
     require(
         holds=spines >= (groups > 1) and oversubscription > 0,
-        otherwise=f"{spines} spines, oversubscription {oversubscription}; "
-        "several groups meet on spines, and oversubscription is above 0",
+        otherwise=(
+            f"invalid spine layer with {spines} spines and oversubscription"
+            f" {oversubscription}; multiple groups need at least 1 spine, and"
+            " oversubscription must be above 0"
+        ),
     )
     hosts, per_group = servers * rails, servers // groups
     first_leaf = hosts + servers
@@ -95,8 +101,10 @@ def dragonfly(  # noqa: PLR0913 - a table of parameters, by keyword
     """
     require(
         holds=min(a, h, p, g) >= 1 and g <= a * h + 1,
-        otherwise=f"a = {a}, h = {h}, p = {p}, g = {g}; all are at least 1, "
-        f"and g is at most a · h + 1 = {a * h + 1}",
+        otherwise=(
+            f"invalid dragonfly with a = {a}, h = {h}, p = {p}, g = {g}; each must be"
+            f" at least 1, and g at most a · h + 1 = {a * h + 1}"
+        ),
     )
     hosts = a * p * g
     ends = [(host, hosts + host // p) for host in range(hosts)]

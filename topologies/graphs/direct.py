@@ -23,7 +23,7 @@ def ring(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
         bandwidth: of each link [B/s].
         latency: of each link [s].
     """
-    require(holds=hosts >= 2, otherwise=f"a ring of {hosts}; hosts is at least 2")
+    require(holds=hosts >= 2, otherwise=f"a ring needs at least 2 hosts, got {hosts}")
     cables = [Cable(a, b, bandwidth, latency) for a, b in _circle(range(hosts))]
     return wired(f"ring of {hosts}", hosts, cables, half=range(hosts // 2))
 
@@ -38,7 +38,7 @@ def wheel(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network
         bandwidth: of each link [B/s].
         latency: of each link [s].
     """
-    require(holds=hosts >= 4, otherwise=f"a wheel of {hosts}; hosts is at least 4")
+    require(holds=hosts >= 4, otherwise=f"a wheel needs at least 4 hosts, got {hosts}")
     rim = range(1, hosts)
     ends = [*((0, host) for host in rim), *_circle(rim)]
     cables = [Cable(a, b, bandwidth, latency) for a, b in ends]
@@ -53,7 +53,10 @@ def full(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
         bandwidth: of each link [B/s].
         latency: of each link [s].
     """
-    require(holds=hosts >= 2, otherwise=f"{hosts} hosts; hosts is at least 2")
+    require(
+        holds=hosts >= 2,
+        otherwise=f"a fully connected network needs at least 2 hosts, got {hosts}",
+    )
     cables = [Cable(a, b, bandwidth, latency) for a, b in combinations(range(hosts), 2)]
     return wired(f"full of {hosts}", hosts, cables, half=range(hosts // 2))
 
@@ -98,7 +101,7 @@ def hypercube(
     """
     require(
         holds=1 <= dimension <= 20,
-        otherwise=f"dimension = {dimension}; a hypercube has 1 to 20",
+        otherwise=f"the dimension of a hypercube must be from 1 to 20, got {dimension}",
     )
     hosts = 2**dimension
     cables = [
@@ -129,7 +132,10 @@ def _grid(
     sizes = tuple(shape)
     require(
         holds=len(sizes) > 0 and min(sizes) >= 1 and math.prod(sizes) >= 2,
-        otherwise=f"shape = {list(sizes)}; a list such as [4, 4], at least 1 each",
+        otherwise=(
+            f"invalid shape = {list(sizes)}; use a list of positive sizes, such as [4,"
+            " 4]"
+        ),
     )
     cables = [
         Cable(a, b, bandwidth, latency) for a, b in _neighbours(sizes, wraps=wraps)

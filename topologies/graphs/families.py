@@ -150,13 +150,13 @@ def _check(
     """Refuse a family or parameters that a table does not have."""
     if family not in table:
         near = difflib.get_close_matches(family, table, n=1)
-        guess = f"did you mean {near[0]!r}?" if near else f"one of {', '.join(table)}"
+        guess = f"did you mean {near[0]!r}?" if near else f"allowed: {', '.join(table)}"
         raise GraphError(f"unknown {kind} {family!r}; {guess}")
     known = _parameters(table[family], common)
     takes = f"it takes {_listed(known) or 'none'}"
     for name in parameters:
         if name not in known:
-            raise GraphError(f"{family} has no {name!r}; {takes}")
+            raise GraphError(f"{family} has no parameter {name!r}; {takes}")
     missing = [
         name
         for name, default in known.items()

@@ -115,7 +115,9 @@ def _path_lengths(network: Network) -> tuple[int, float]:
         hops = distances(graph, hosts[first : first + block]).hops[:, hosts]
         if np.any(hops == UNREACHED):
             alone = np.flatnonzero((hops == UNREACHED).any(0)).tolist()
-            raise CutError(f"{network.name} is cut: hosts {alone} are apart", alone)
+            raise CutError(
+                f"{network.name} is partitioned: hosts {alone} are unreachable", alone
+            )
         longest, total = max(longest, int(hops.max())), total + int(hops.sum())
     pairs = len(hosts) * (len(hosts) - 1)
     return longest, total / pairs if pairs else 0.0

@@ -68,11 +68,16 @@ def from_file(
     readers = {".json": _read_json, ".graphml": _read_graphml}
     suffix = path.suffix.lower()
     if suffix not in readers:
-        raise GraphError(f"{path}: a network is a {' or '.join(readers)} file")
+        raise GraphError(
+            f"{path}: a network graph must be a {' or '.join(readers)} file"
+        )
     try:
         graph = readers[suffix](path)
         if len(graph.nodes) > _MOST_NODES:
-            raise GraphError(f"{len(graph.nodes):,} nodes; at most {_MOST_NODES:,}")
+            raise GraphError(
+                f"the graph has {len(graph.nodes):,} nodes; the limit is"
+                f" {_MOST_NODES:,}"
+            )
         return _network(path.stem, graph, bandwidth, latency)
     except OSError as error:
         raise GraphError(f"{path}: {error.strerror}") from None
@@ -83,10 +88,12 @@ def from_file(
 def _read_json(path: Path) -> _Graph:
     data = json.loads(decoded(read_bytes(path, _LARGEST_JSON)))
     if not isinstance(data, dict) or not isinstance(data.get("nodes"), list):
-        raise GraphError("no list 'nodes'; write it with networkx.node_link_data")
+        raise GraphError(
+            "the list 'nodes' is missing; write the file with networkx.node_link_data"
+        )
     links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
     if not isinstance(links, list):
-        raise GraphError("no list 'edges' (or 'links')")
+        raise GraphError("the list 'edges' (or 'links') is missing")
     for entry, keys in (*((n, ("id",)) for n in data["nodes"]), *_ended(links)):
         if not isinstance(entry, dict) or not all(key in entry for key in keys):
             raise GraphError(f"{json.dumps(entry)} lacks {' or '.join(keys)}")
@@ -191,7 +198,9 @@ def _two_way(
     for alone in waiting.values():
         for link in alone:
             ends = f"{labels[link.a]!r} → {labels[link.b]!r}"
-            raise GraphError(f"edge {ends} has no way back; links are full duplex")
+            raise GraphError(
+                f"edge {ends} has no reverse edge; links must be full duplex"
+            )
     there = [pair[0] for pair in pairs]
     network = wired(name, num_hosts, there, num_switches=num_switches, labels=labels)
     both, delay = network.bandwidth.copy(), network.latency.copy()

@@ -126,8 +126,8 @@ class Network:
                 raise GraphError(f"there is no link {link} in {self.name}")
             if not factor > 0:
                 raise GraphError(
-                    f"link {link} times {factor}: a factor is above 0; "
-                    "name a link that is gone among the failed links"
+                    f"the bandwidth factor of link {link} must be above 0, got"
+                    f" {factor}; list a dead link among the failed links instead"
                 )
             bandwidth[link] *= factor
         return replace(self, bandwidth=bandwidth, half=())
@@ -160,15 +160,15 @@ def wired(  # noqa: PLR0913 - the fields of a record
         GraphError: there is no host, or a cable's bandwidth or latency is not possible.
     """
     if num_hosts < 1:
-        raise GraphError(f"{name} has {num_hosts} hosts; a network has at least 1")
+        raise GraphError(f"{name} has {num_hosts} hosts; a network needs at least 1")
     switches = len(levels) - num_hosts if levels else num_switches
     ends = np.array([(c.a, c.b) for c in cables], np.int64).reshape(-1, 2)
     bandwidth = np.array([cable.bandwidth for cable in cables], np.float64)
     latency = np.array([cable.latency for cable in cables], np.float64)
     if not np.all((bandwidth > 0) & np.isfinite(bandwidth)):
-        raise GraphError(f"{name}: the bandwidth of a link is above 0 and finite")
+        raise GraphError(f"{name}: link bandwidth must be positive and finite")
     if not np.all((latency >= 0) & np.isfinite(latency)):
-        raise GraphError(f"{name}: the latency of a link is at least 0 and finite")
+        raise GraphError(f"{name}: link latency must be non-negative and finite")
     return Network(
         name=name,
         num_hosts=num_hosts,

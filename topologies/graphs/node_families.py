@@ -96,8 +96,10 @@ def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
     """
     require(
         holds=devices == 8 and links in {4, 6},
-        otherwise=f"{devices} devices of {links} links; a hybrid cube mesh has 8 of "
-        "6 links (V100) or of 4 (P100)",
+        otherwise=(
+            f"a hybrid cube mesh cannot have {devices} GPUs with {links} NVLinks each;"
+            " it has 8 GPUs with 6 (V100) or 4 (P100)"
+        ),
     )
     cube, across = (
         (_CUBE_OF_6, _ACROSS_OF_6) if links == 6 else (_CUBE_OF_4, _ACROSS_OF_4)

@@ -83,7 +83,7 @@ def _ways(node: Node, sender: int) -> list[tuple[Integers, tuple[int, ...] | Non
     lost = np.flatnonzero(~by_any[: node.num_devices])
     if sender < node.num_devices and len(lost):
         ends = f"from {network.labels[sender]} to {network.labels[int(lost[0])]}"
-        raise GraphError(f"{network.name}: no links lead {ends}")
+        raise GraphError(f"{network.name}: there is no route {ends}")
     groups = (
         (by_fabric, tuple(np.flatnonzero(outside).tolist())),
         (by_any & ~by_fabric, tuple(np.flatnonzero(closed).tolist())),
@@ -140,7 +140,7 @@ def adapter_shares(node: Node, inside: Routes) -> Floats:
     least = there.min(axis=1, keepdims=True, initial=far)
     if there.size and np.any(least == far):
         lost = node.network.labels[int(np.argmax(least))]
-        raise GraphError(f"{node.network.name}: {lost} reaches no adapter")
+        raise GraphError(f"{node.network.name}: {lost} has no route to a NIC")
     near = there == least
     shares = np.zeros(near.shape)
     for choice in np.unique(near, axis=0):

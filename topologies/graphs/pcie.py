@@ -152,8 +152,10 @@ def assembled(
     devices, adapters, rate = ends
     require(
         holds=devices >= 1 and adapters >= 0 and (tree is None or tree.switches >= 0),
-        otherwise=f"{devices} devices, {adapters} adapters; a node has at least 1 "
-        "device, and not less than 0 of adapters and of PCIe switches",
+        otherwise=(
+            f"invalid node with {devices} GPUs and {adapters} NICs; it needs at least 1"
+            " GPU, and the NIC and PCIe switch counts cannot be negative"
+        ),
     )
     first = devices + adapters
     labels = [
@@ -182,8 +184,10 @@ def _tree_cables(tree: Tree, ends: Ends, first: int) -> list[Cable]:
     """Cables of a PCIe tree whose switches are numbered from `first`."""
     require(
         holds=tree.adapters_on in get_args(Place),
-        otherwise=f"adapters_on = {tree.adapters_on!r}; "
-        f"there are {' and '.join(get_args(Place))}",
+        otherwise=(
+            f"unknown adapters_on = {tree.adapters_on!r}; allowed:"
+            f" {', '.join(get_args(Place))}"
+        ),
     )
     devices, adapters, rate = ends
     switches = range(first, first + tree.switches)

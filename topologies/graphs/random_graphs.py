@@ -45,10 +45,13 @@ def erdos_renyi(
     Raises:
         GraphError: no sample was connected; (ln n) / n is where they begin to be.
     """
-    require(holds=hosts >= 2, otherwise=f"{hosts} hosts; hosts is at least 2")
+    require(
+        holds=hosts >= 2,
+        otherwise=f"a random graph needs at least 2 hosts, got {hosts}",
+    )
     require(
         holds=0 < probability <= 1,
-        otherwise=f"probability = {probability}; it is above 0 and at most 1",
+        otherwise=f"probability must be above 0 and at most 1, got {probability}",
     )
     a, b = np.triu_indices(hosts, 1)
 
@@ -58,7 +61,7 @@ def erdos_renyi(
 
     name = f"random of {hosts}, probability {probability:g}, seed {seed}"
     threshold = np.log(hosts) / hosts
-    advice = f"a probability above (ln n) / n = {threshold:.3g} connects most samples"
+    advice = f"use a probability above (ln n) / n = {threshold:.3g}"
     ends = _connected(sample, hosts, seed, name, advice)
     cables = [Cable(*pair, bandwidth, latency) for pair in ends]
     return wired(name, hosts, cables)
@@ -86,8 +89,10 @@ def random_regular(
     """
     require(
         holds=2 <= degree < hosts and hosts * degree % 2 == 0,
-        otherwise=f"{hosts} hosts of degree {degree}; degree is from 2 to hosts - 1, "
-        "and hosts · degree is even",
+        otherwise=(
+            f"no regular graph has {hosts} hosts of degree {degree}; degree must be"
+            " from 2 to hosts - 1, and hosts · degree must be even"
+        ),
     )
 
     def sample(rng: np.random.Generator) -> Ends:
@@ -97,7 +102,7 @@ def random_regular(
         return sorted((min(pair), max(pair)) for pair in graph.edges)
 
     name = f"random of {hosts}, degree {degree}, seed {seed}"
-    ends = _connected(sample, hosts, seed, name, "a larger degree connects more")
+    ends = _connected(sample, hosts, seed, name, "use a larger degree")
     cables = [Cable(*pair, bandwidth, latency) for pair in ends]
     return wired(name, hosts, cables)
 
@@ -114,7 +119,7 @@ def _connected(
         ends = sample(np.random.default_rng([seed, child]))
         if is_connected(hosts, ends):
             return ends
-    raise GraphError(f"{name}: none of {_TRIES} samples is connected; {advice}")
+    raise GraphError(f"{name}: none of {_TRIES} random graphs was connected; {advice}")
 
 
 def is_connected(num_nodes: int, ends: Iterable[tuple[int, int]]) -> bool:

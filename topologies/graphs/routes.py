@@ -158,15 +158,22 @@ def _check(
 ) -> None:
     if paths not in get_args(Paths) or spread not in get_args(Spread):
         raise GraphError(
-            f"paths = {paths!r}, spread = {spread!r}; there are "
-            f"{', '.join(get_args(Paths))} and {', '.join(get_args(Spread))}"
+            f"unknown routing paths = {paths!r}, spread = {spread!r}; allowed"
+            f" paths: {', '.join(get_args(Paths))}; allowed spread:"
+            f" {', '.join(get_args(Spread))}"
         )
     if ends.size and not 0 <= ends.min() <= ends.max() < network.num_hosts:
-        raise GraphError(f"hosts are 0 … {network.num_hosts - 1} in {network.name}")
+        raise GraphError(
+            f"host indices are 0 to {network.num_hosts - 1} in {network.name}"
+        )
     if failed and not 0 <= failed[0] <= failed[-1] < network.num_links:
-        raise GraphError(f"links are 0 … {network.num_links - 1} in {network.name}")
+        raise GraphError(
+            f"link indices are 0 to {network.num_links - 1} in {network.name}"
+        )
     if paths == "up-down" and not network.levels:
-        raise GraphError(f"{network.name} has no tiers; up-down paths need them")
+        raise GraphError(
+            f"up-down routing requires switch tiers, and {network.name} has none"
+        )
 
 
 def _cut(
@@ -184,8 +191,10 @@ def _cut(
     others = network.labels[target] if is_smaller else "the other hosts"
     over = " over up-down paths" if up_down else ""
     return CutError(
-        f"{network.name} is cut by {failed_cables(failed)}: "
-        f"{names} cannot reach {others}{over}",
+        (
+            f"{network.name} is partitioned by {failed_cables(failed)}: {names} cannot"
+            f" reach {others}{over}"
+        ),
         side,
     )
 
@@ -197,4 +206,4 @@ def failed_cables(failed: Iterable[int]) -> str:
     '1 failed cable'
     """
     number = len({link // 2 for link in failed})
-    return f"{number} failed cable{'s' * (number != 1)}"
+    return f"{number} failed link{'s' * (number != 1)}"

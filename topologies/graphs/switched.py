@@ -21,7 +21,7 @@ def star(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
         bandwidth: of each link [B/s].
         latency: of each link; a message crosses two [s].
     """
-    require(holds=hosts >= 2, otherwise=f"a star of {hosts}; hosts is at least 2")
+    require(holds=hosts >= 2, otherwise=f"a star needs at least 2 hosts, got {hosts}")
     cables = [Cable(host, hosts, bandwidth, latency) for host in range(hosts)]
     levels = [0] * hosts + [1]
     name = f"star of {hosts}"
@@ -135,7 +135,7 @@ def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """
     require(
         holds=k >= 2 and k % 2 == 0,
-        otherwise=f"k = {k}; the ports of a fat-tree's switches are an even number",
+        otherwise=f"k, the ports per switch of a fat-tree, must be even, got {k}",
     )
     network = clos(
         pods=k,
@@ -151,4 +151,4 @@ def fat_tree(*, k: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
 
 def _positive(**values: float) -> None:
     for name, value in values.items():
-        require(holds=value > 0, otherwise=f"{name} = {value}; it is above 0")
+        require(holds=value > 0, otherwise=f"{name} must be above 0, got {value}")

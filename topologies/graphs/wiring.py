@@ -102,7 +102,7 @@ def summary(network: Network, failed: Iterable[int] = ()) -> str:
     try:
         measured = figures(network, failed)
     except CutError:
-        return f"{network.name}: cut, some hosts cannot reach each other"
+        return f"{network.name}: partitioned, some hosts cannot reach each other"
     widths = np.unique(network.bandwidth[network.source < network.num_hosts])
     cut = format_quantity(measured.bisection_bandwidth, "B/s")
     if len(widths) == 1:

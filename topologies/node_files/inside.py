@@ -112,8 +112,8 @@ def nvlink_groups(inside: Inside, most: int) -> list[Group]:
         if needed > most and (len(counts) > 1 or max(counts) > most):
             number = max(counts) if len(counts) == 1 else needed
             raise NodeFileError(
-                f"has {number} NVLinks at a device, and this plan's have {most};"
-                " name the device of that node in cluster.device"
+                f"has {number} NVLinks per GPU, but the plan's GPU has {most}; set"
+                " cluster.device to that node's GPU"
             )
         groups.append(Group(members, max(counts) if needed > most else 0))
     return groups

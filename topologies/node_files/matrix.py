@@ -25,7 +25,7 @@ _DEVICE = re.compile(r"GPU\d+")
 _NVLINKS = re.compile(r"NV(\d{1,3})")
 _OLD = {"SOC": "SYS", "PSB": "PIX"}  # names of drivers before 2018
 _STATUSES = {"X", "OK", "CNS", "GNS", "TNS", "NS", "DR", "NA", "U"}
-_WRITES = "`nvidia-smi topo -m` writes NV#, PIX, PXB, PHB, NODE or SYS"
+_WRITES = "expected NV#, PIX, PXB, PHB, NODE or SYS"
 
 
 class _Table(NamedTuple):
@@ -45,13 +45,15 @@ def read_matrix(text: str) -> Inside:
     tables = _tables(_COLOUR.sub("", text))
     if not tables:
         raise NodeFileError(
-            "has no table of GPUs; save what `nvidia-smi topo -m` prints, or what NCCL"
-            " writes to NCCL_TOPO_DUMP_FILE"
+            "has no GPU matrix; save the output of `nvidia-smi topo -m`, or the"
+            " file that NCCL writes to NCCL_TOPO_DUMP_FILE"
         )
     paths = [table for table in tables if not _is_status(table)]
     read = {_inside(table) for table in paths or tables}
     if len(read) > 1:
-        raise NodeFileError("has tables of unlike nodes; keep that of one node")
+        raise NodeFileError(
+            "has different matrices for several nodes; keep only one node's matrix"
+        )
     return read.pop()
 
 
@@ -86,12 +88,18 @@ def _inside(table: _Table) -> Inside:
     devices = [name for name in table.columns if _DEVICE.fullmatch(name)]
     names = [*devices, *(name for name in table.columns if name not in devices)]
     if len(set(names)) < len(names) or len(names) > MOST_ENDS:
-        raise NodeFileError(f"has a head of {len(names)} columns; each is named once")
+        raise NodeFileError(
+            f"has an invalid header of {len(names)} columns; each column name must be"
+            " unique"
+        )
     for name in devices:
         row = table.rows.get(name, ())
         if len(row) < len(names):
             problem = f"{len(row)} of {len(names)} columns" if row else "no row"
-            raise NodeFileError(f"has {problem} for {name}; save the whole table")
+            raise NodeFileError(
+                f"has {problem} for {name} in its GPU matrix; save the complete"
+                " output of `nvidia-smi topo -m`"
+            )
     said = {
         name: dict(zip(table.columns, row, strict=False))
         for name, row in table.rows.items()
@@ -122,10 +130,13 @@ def _cell(said: Mapping[str, Mapping[str, str]], a: str, b: str) -> str:
     back = said.get(b, {}).get(a, "")
     for cell in (there, back):
         if cell and not (_is_cell(cell) and cell != "X"):
-            raise NodeFileError(f"has {cell!r} between {a} and {b}; {_WRITES}")
+            raise NodeFileError(
+                f"has the unknown connection type {cell!r} between {a} and {b};"
+                f" {_WRITES}"
+            )
     if there and back and there != back:
-        problem = f"has {there} from {a} to {b}, and {back} from {b} to {a}"
-        raise NodeFileError(f"{problem}; both are one path")
+        problem = f"lists {there} from {a} to {b}, and {back} from {b} to {a}"
+        raise NodeFileError(f"{problem}; the matrix must be symmetric")
     return there or back
 
 

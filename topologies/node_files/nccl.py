@@ -37,19 +37,19 @@ def read_xml(text: str) -> Inside:
         NodeFileError: it is other XML, or says of a device what cannot be.
     """
     if "<!ENTITY" in text:
-        raise NodeFileError("has entities, which NCCL never writes")
+        raise NodeFileError("contains XML entities, which NCCL never writes")
     try:
         root = fromstring(text)  # noqa: S314 - without entities nothing expands
     except (ParseError, ValueError) as error:
-        raise NodeFileError(f"is no XML: {error}") from None
+        raise NodeFileError(f"is not valid XML: {error}") from None
     if root.tag != "system":
         raise NodeFileError(
-            f"is XML of <{root.tag[:40]}>, not NCCL's of <system>; a graph between"
-            " nodes goes into [cluster.network] as file"
+            f"has the root element <{root.tag[:40]}> instead of NCCL's <system>;"
+            " reference an inter-node graph as cluster.network.file"
         )
     if next(root.iter("xgmi"), None) is not None:
         raise NodeFileError(
-            "is of AMD's GPUs, whose links no plan reads from a file; name"
+            "describes AMD GPUs, whose topology files are not supported; set"
             " devices_per_node and fabric instead"
         )
     parents = {child: parent for parent in root.iter() for child in parent}
@@ -57,9 +57,11 @@ def read_xml(text: str) -> Inside:
     devices.sort(key=lambda end: (_host(end), _whole(end.element, "dev")))
     nets = [each for each in root.iter("net") if each.get("keep") != "0"]
     if not devices:
-        raise NodeFileError("has no <gpu>; write it in a run with GPUs")
+        raise NodeFileError(
+            "has no <gpu> element; dump the topology in a run that uses GPUs"
+        )
     if len(devices) + len(nets) > MOST_ENDS:
-        raise NodeFileError(f"has more than {MOST_ENDS} devices and adapters")
+        raise NodeFileError(f"has more than {MOST_ENDS} GPUs and NICs")
     ends = [*devices, *(_end(net, parents) for net in nets)]
     distance = tuple(tuple(_distance(a, b) for b in ends) for a in ends)
     speeds = {_whole(net, "speed") for net in nets}
@@ -86,7 +88,9 @@ def _host(end: _End) -> str:
 def _whole(element: Element, name: str) -> int:
     text = element.get(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise NodeFileError(f"has <{element.tag} {name}={text!r}>; a whole number")
+        raise NodeFileError(
+            f"has a non-integer attribute in <{element.tag} {name}={text!r}>"
+        )
     return int(text)
 
 

@@ -1,1 +1,1 @@
-"""How the keys of a plan have to fit together."""
+"""Validation rules that involve several keys of a plan."""

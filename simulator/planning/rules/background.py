@@ -1,4 +1,4 @@
-"""Cross traffic of a plan: whether it can be, and the other jobs that it names."""
+"""Validates background traffic and loads the plans of background jobs."""
 
 # ruff: noqa: PLC0415 - plans are read by what checks plans
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
 
 _TABLE = "cluster.background"
-_FORMS = "write from, to and rate, or plan and first_node"
+_FORMS = "set from, to and rate for a flow, or plan and first_node for another job"
 # Keys of a flow, and the fields that hold them.
 _FLOW = {
     "from": "from_",
@@ -31,7 +31,7 @@ _FLOW = {
 }
 # Shorter ones cost events without end, for what a steady flow does as well.
 _LEAST_PERIOD: Seconds = 10e-6
-_NO_ROOM = "a larger network, or fewer nodes"
+_NO_ROOM = "use a larger network or fewer nodes"
 _PAIR = {"size": "1 GB", "period": "100 ms"}
 
 
@@ -46,14 +46,21 @@ def background_faults(cluster: ClusterSection, num_nodes: int) -> Iterator[Fault
         return
     network = cluster.network
     if network is None or cluster.nodes == 1:
-        yield Fault(_TABLE, "one node has no network to share", "leave it out")
+        yield Fault(
+            _TABLE,
+            "a single-node job has no network to share with background traffic",
+            "remove it",
+        )
         return
     if network.topology == "switch":
-        problem = 'on a "switch" nothing is shared, so cross traffic changes nothing'
-        remedy = 'write topology = "star" in [cluster.network]'
+        problem = (
+            'topology = "switch" has no shared links, so background traffic has no'
+            " effect"
+        )
+        remedy = 'set topology = "star" in [cluster.network]'
         yield Fault(_TABLE, problem, remedy, involves=("cluster.network.topology",))
         return
-    taken = dict.fromkeys(range(cluster.nodes), "this plan's own")
+    taken = dict.fromkeys(range(cluster.nodes), "used by this job")
     for number, traffic in enumerate(cluster.background):
         key = f"{_TABLE}[{number}]"
         faults = list(_form_faults(key, traffic))
@@ -71,13 +78,13 @@ def _form_faults(key: str, traffic: BackgroundSection) -> Iterator[Fault]:
     has = [name for name in _FLOW if getattr(traffic, _FLOW[name]) is not None]
     if traffic.plan is not None:
         if has:
-            problem = f"has a plan, and {', '.join(has)} of a flow"
+            problem = f"mixes the keys of a job (plan) and of a flow ({', '.join(has)})"
             yield Fault(key, problem, _FORMS)
     elif not has:
-        yield Fault(key, "is neither a flow nor a job", _FORMS)
+        yield Fault(key, "describes neither a flow nor a job", _FORMS)
     else:
         if traffic.first_node is not None:
-            problem = "is the first node of another job, and there is no plan"
+            problem = "applies only to a background job, but plan is not set"
             yield Fault(f"{key}.first_node", problem, _FORMS)
         for name in ("from", "to"):
             if name not in has:
@@ -89,11 +96,11 @@ def _amount_faults(key: str, has: list[str]) -> Iterator[Fault]:
     """Faults where a flow has neither a rate, nor a size and a period."""
     pair = [name for name in _PAIR if name in has]
     if "rate" in has and pair:
-        problem = "both a rate and messages of a size are given"
-        yield Fault(f"{key}.rate", problem, "keep one of the two")
+        problem = "cannot be combined with size or period"
+        yield Fault(f"{key}.rate", problem, "remove one of them")
     elif "rate" not in has and not pair:
         remedy = 'add rate = "5 Gbit/s", or a size and a period'
-        yield Fault(key, "does not say how much it sends", remedy)
+        yield Fault(key, "the flow has no rate", remedy)
     elif "rate" not in has:
         for name, example in _PAIR.items():
             if name not in pair:
@@ -105,14 +112,18 @@ def _flow_faults(
 ) -> Iterator[Fault]:
     for name, node in (("from", traffic.from_), ("to", traffic.to)):
         if node is not None and node >= num_nodes:
-            remedy = f"they are 0 … {num_nodes - 1}"
+            remedy = f"node indices are 0 to {num_nodes - 1}"
             yield Fault(f"{key}.{name}", f"there is no node {node}", remedy)
     if traffic.from_ == traffic.to:
-        problem = f"node {traffic.from_} sends to itself, over no link"
-        yield Fault(f"{key}.to", problem, "name another node")
+        problem = f"node {traffic.from_} is both the source and the destination"
+        yield Fault(f"{key}.to", problem, "choose a different node")
     if traffic.size and traffic.period and traffic.period < _LEAST_PERIOD:
         rate = format_quantity(traffic.size / traffic.period, "B/s")
-        yield Fault(f"{key}.period", "as good as a steady flow", f'rate = "{rate}"')
+        yield Fault(
+            f"{key}.period",
+            "a period below 10 us is equivalent to a continuous flow",
+            f'replace size and period with rate = "{rate}"',
+        )
 
 
 def _job_faults(
@@ -145,18 +156,21 @@ def _job_faults(
     if begin is None:
         yield Fault(place, "is missing", _room(nodes, num_nodes, taken, "add "))
     elif used.stop > num_nodes:
-        problem = f"{begin} + {nodes} nodes = {begin + nodes}, the network has"
-        problem = f"{problem} {num_nodes} hosts"
+        problem = (
+            f"the job needs {begin} + {nodes} = {begin + nodes} hosts, but the network"
+            " has"
+        )
+        problem = f"{problem} {num_nodes}"
         yield Fault(key, problem, _NO_ROOM, involves=(place,))
     elif problem := _overlap(used, taken):
         remedy = _room(nodes, num_nodes, taken)
         yield Fault(place, problem, remedy, involves=(key, "cluster.nodes"))
     else:
-        taken.update(dict.fromkeys(used, f"those of {name}"))
+        taken.update(dict.fromkeys(used, f"used by {name}"))
     inside, here = other_plan.cluster.devices_per_node, cluster.devices_per_node
     if inside != here:
-        problem = f"has {inside} devices in a node, and the nodes here have {here}"
-        yield Fault(key, problem, "nodes of one network are equal")
+        problem = f"that job has {inside} GPUs per node, but this one has {here}"
+        yield Fault(key, problem, "use the same number of GPUs per node in both plans")
 
 
 def _overlap(used: range, taken: dict[int, str]) -> str:
@@ -167,11 +181,11 @@ def _overlap(used: range, taken: dict[int, str]) -> str:
     owner = taken[both[0]]
     last = max(node for node in both if taken[node] == owner)
     if last == both[0]:
-        return f"node {last} is {owner.replace('those', 'one')}"
+        return f"node {last} is {owner}"
     return f"nodes {both[0]}-{last} are {owner}"
 
 
-def _room(nodes: int, num_nodes: int, taken: dict[int, str], verb: str = "") -> str:
+def _room(nodes: int, num_nodes: int, taken: dict[int, str], verb: str = "try ") -> str:
     """The first place with so many free nodes in a row, as a remedy."""
     for begin in range(num_nodes - nodes + 1):
         if not any(node in taken for node in range(begin, begin + nodes)):
@@ -192,15 +206,17 @@ def other_job(traffic: BackgroundSection) -> Plan:
     _, mapping = read_mapping(traffic.plan)
     cluster = mapping.get("cluster")
     if isinstance(cluster, Mapping) and cluster.get("background"):
-        problem = "has cross traffic of its own, which could go on for ever"
-        raise PlanError([Fault(_TABLE, problem, "leave it out of one of the two")])
+        problem = "a background job cannot have background traffic of its own"
+        raise PlanError([Fault(_TABLE, problem, "remove it from one of the two plans")])
     plan = Plan.load(traffic.plan)
     if plan.is_run:
-        problem = "has workers that are apart or unlike, and no step to repeat"
-        remedy = "choose a job that sums gradients in every step, on equal nodes"
+        problem = "a background job must be synchronous and run on identical nodes"
+        remedy = (
+            'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
+        )
         raise PlanError([Fault("synchronization.scheme", problem, remedy)])
     if plan.synchronization.dedicated_servers:
-        problem = "nothing says which hosts of this network its servers have"
+        problem = "a background job cannot have dedicated parameter servers"
         key = "synchronization.dedicated_servers"
-        raise PlanError([Fault(key, problem, "write false")])
+        raise PlanError([Fault(key, problem, "set it to false")])
     return plan

@@ -1,4 +1,4 @@
-"""Whether the numbers by which a plan chooses blocks are those of any."""
+"""Validates the block indices of per-layer overrides."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismS
 
 _MODEL = ("model.layers", "model.name")
 _SLICES = (
-    'write numbers from 0 and slices: "3", ":8" for the first 8, "-8:" for the last 8,'
-    ' "::4" for every fourth'
+    'use indices from 0 or Python slices: "3", ":8" for the first 8, "-8:" for the'
+    ' last 8, "::4" for every fourth'
 )
 
 
@@ -41,8 +41,8 @@ def unmatched_faults(parallelism: ParallelismSection, model: Model) -> Iterator[
         is_named = any(fnmatchcase(layer.name, rule.match) for layer in model.layers)
         if is_named and not any(holds(rule, index, layer) for layer in model.layers):
             key = f"parallelism.layers[{index}].match"
-            problem = f"'{rule.match}' matches no block of these numbers"
-            yield Fault(key, problem, "match other names, or other numbers")
+            problem = f"'{rule.match}' matches none of the selected blocks"
+            yield Fault(key, problem, "change the pattern or the block indices")
 
 
 def _rule_faults(
@@ -56,8 +56,10 @@ def _rule_faults(
         return
     at = f"{key}.stage_blocks"
     if parallelism.balance == "time":
-        problem = "counts blocks of stages, which balance is still to find"
-        remedy = "write stages, or count blocks of the model: blocks"
+        problem = (
+            'cannot be combined with balance = "time", which chooses the stages later'
+        )
+        remedy = "set parallelism.stages, or select layers with blocks"
         yield Fault(at, problem, remedy, involves=("parallelism.balance",))
         return
     most = max(stage_sizes(parallelism, model))
@@ -77,7 +79,7 @@ def _text_faults(
             yield Fault(key, str(error), _SLICES)
             return
         if not chosen:
-            problem = f"'{part}' is none of the {count} blocks of {where}"
-            remedy = f"the last is {count - 1}" if count else "leave it out"
+            problem = f"'{part}' selects none of the {count} blocks of {where}"
+            remedy = f"the last index is {count - 1}" if count else "remove it"
             yield Fault(key, problem, remedy, involves=involves)
             return

@@ -1,4 +1,4 @@
-"""How the keys of a plan have to fit together; each answer shows the arithmetic."""
+"""Runs all validation rules that involve several keys of a plan."""
 
 from __future__ import annotations
 
@@ -141,8 +141,8 @@ def _faults(sections: Sections) -> Iterator[Fault]:
 def _training_faults(training: TrainingSection, sections: Sections) -> Iterator[Fault]:
     """Faults in number formats, in launches and in a framework's sends."""
     if training.launch_blocking and training.cuda_graph:
-        problem = "the host launches a step of a CUDA graph as a whole"
-        remedy, involves = "write cuda_graph = false", ("training.cuda_graph",)
+        problem = "cannot be combined with a CUDA graph, which is launched as a whole"
+        remedy, involves = "set cuda_graph = false", ("training.cuda_graph",)
         yield Fault("training.launch_blocking", problem, remedy, involves=involves)
     yield from kept_faults(training)
     yield from offload_faults(training)
@@ -182,8 +182,8 @@ def _server_and_time_faults(sections: Sections) -> Iterator[Fault]:
     if sections.stage_times and sections.parallelism:
         yield from profiled_faults(sections.parallelism)
     if sections.stage_times and sections.device_step:
-        problem = "there is [stage_times] too, and both say how long passes take"
-        remedy, others = "keep one of the two", ("stage_times",)
+        problem = "cannot be combined with [stage_times], which also sets compute times"
+        remedy, others = "remove one of them", ("stage_times",)
         yield Fault("device_step", problem, remedy, involves=others)
 
 
@@ -224,7 +224,7 @@ def _algorithm_faults(
 ) -> Iterator[Fault]:
     row = TABLE.get(("all-reduce", synchronization.algorithm))
     if row is not None and (problem := row.allows(replicas)):
-        remedy = "choose another, such as ring or auto"
+        remedy = "use another algorithm, such as ring or auto"
         yield Fault("synchronization.algorithm", problem, remedy)
 
 

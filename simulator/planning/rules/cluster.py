@@ -1,4 +1,4 @@
-"""Whether the hardware of a plan is known, and has all the links that it needs."""
+"""Validates the devices, links and profile that a plan names."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from rehearsal.topologies.profile_file import (
 )
 
 _GPU_FABRICS = frozenset({"nvlink", "pcie", "xgmi"})
-_CALIBRATE = "`simulate calibrate --out FILE.toml` writes one"
+_CALIBRATE = "`simulate calibrate --out FILE.toml` creates such a file"
 
 
 def cluster_faults(cluster: ClusterSection) -> Iterator[Fault]:
@@ -38,15 +38,18 @@ def cluster_faults(cluster: ClusterSection) -> Iterator[Fault]:
     yield from _profile_fault(cluster.profile)
     nodes, devices = cluster.nodes, cluster.devices_per_node
     if cluster.num_devices > MAX_DEVICES:
-        problem = f"{nodes} x {devices} = {cluster.num_devices} devices"
-        yield Fault("cluster.nodes", problem, f"at most {MAX_DEVICES} are simulated")
+        problem = (
+            f"the cluster is too large: {nodes} x {devices} = {cluster.num_devices}"
+            " GPUs"
+        )
+        yield Fault("cluster.nodes", problem, f"the limit is {MAX_DEVICES}")
     if cluster.fabric is not None:
         near = _usual_fabric(cluster)
         yield from name_fault("cluster.fabric", "link", cluster.fabric, near)
     if cluster.network is not None:
         yield from name_fault("cluster.network.link", "link", cluster.network.link)
     elif nodes > 1 and _is_known("device", cluster.device):
-        problem = f"the table is missing: {nodes} nodes need a network between them"
+        problem = f"the table is missing, but {nodes} nodes need an inter-node network"
         remedy = 'add [cluster.network] with link = "infiniband-hdr"'
         yield Fault("cluster.network", problem, remedy, involves=("cluster.nodes",))
     yield from straggler_faults(cluster)
@@ -61,12 +64,12 @@ def straggler_faults(cluster: ClusterSection) -> Iterator[Fault]:
     for number, straggler in enumerate(cluster.stragglers):
         key = f"cluster.stragglers[{number}]"
         if (straggler.nodes is None) == (straggler.share is None):
-            problem = "says which nodes either by number or by share"
+            problem = "needs exactly one of nodes and share"
             yield Fault(key, problem, "add nodes = [3], or share = 0.03")
         for node in straggler.nodes or ():
             if node >= cluster.nodes:
-                problem = f"node {node}, but the cluster has {cluster.nodes}"
-                remedy, nodes = f"at most {cluster.nodes - 1}", ("cluster.nodes",)
+                problem = f"node index {node} is out of range for {cluster.nodes} nodes"
+                remedy, nodes = f"use at most {cluster.nodes - 1}", ("cluster.nodes",)
                 yield Fault(f"{key}.nodes", problem, remedy, involves=nodes)
         if straggler.device is not None:
             yield from name_fault(f"{key}.device", "device", straggler.device)
@@ -76,8 +79,10 @@ def machine_faults(cluster: ClusterSection) -> Iterator[Fault]:
     """Faults in the graphs of a cluster whose links are known."""
     units = catalogue.device(cluster.device).num_units
     if cluster.cores is not None and cluster.cores > units:
-        problem = f"{cluster.device} has {units}, and {cluster.cores} are to compute"
-        yield Fault("cluster.cores", problem, f"at most {units}")
+        problem = (
+            f"{cluster.cores} exceeds the {units} cores or SMs of {cluster.device}"
+        )
+        yield Fault("cluster.cores", problem, f"use at most {units}")
     yield from _peer_faults(cluster)
     wrong = [*network_faults(cluster), *node_faults(cluster)]
     yield from wrong
@@ -93,15 +98,21 @@ def _peer_faults(cluster: ClusterSection) -> Iterator[Fault]:
     kind = catalogue.link(cluster.fabric).kind if cluster.fabric else "pcie"
     is_named = cluster.node is not None and cluster.topology_file is None
     if is_named and not cluster.peer_to_peer and kind != "pcie":
-        problem = f"false, but [cluster.node] joins the GPUs by {cluster.fabric}"
-        remedy = "leave out [cluster.node], or describe the node by a topology_file"
+        problem = (
+            "P2P cannot be disabled when [cluster.node] connects the GPUs with"
+            f" {cluster.fabric}"
+        )
+        remedy = "remove [cluster.node], or describe the node with topology_file"
         yield Fault(key, problem, remedy, involves=("cluster.node",))
     elif device.is_processor or kind not in _GPU_FABRICS:
-        problem = "is for GPUs that NVLink, PCIe or xGMI joins"
+        problem = "applies only to GPUs connected by NVLink, PCIe or xGMI"
         involves = ("cluster.device", "cluster.fabric")
-        yield Fault(key, problem, "leave it out", involves=involves)
+        yield Fault(key, problem, "remove it", involves=involves)
     elif not cluster.peer_to_peer and not device.host:
-        problem = f"false, but nothing says what joins {cluster.device} to its host"
+        problem = (
+            "without P2P, transfers go through the host, but the host link of"
+            f" {cluster.device} is unknown"
+        )
         remedy = 'add host = "pcie-5-x16" to its data sheet'
         yield Fault(key, problem, remedy, involves=("cluster.device",))
 

@@ -1,4 +1,4 @@
-"""What compressed gradients ask of a plan."""
+"""Validates gradient compression settings."""
 
 from __future__ import annotations
 
@@ -40,30 +40,43 @@ def compression_faults(
         if not is_usual and method not in methods:
             *others, last = methods
             names = f"{', '.join(others)} and {last}" if others else last
-            problem = f"is of {names}, and compression is {method or 'left out'}"
+            problem = (
+                f"applies only to {names}, but compression is {method or 'not set'}"
+            )
             key = f"synchronization.{name}"
-            yield Fault(key, problem, "take it out", involves=(_KEY,))
+            yield Fault(key, problem, "remove it", involves=(_KEY,))
     if method is None:
         return
     is_summed = synchronization.spec.reduces_in_step
     if method == "power-sgd" and not is_summed:
-        problem = "power-sgd sums factors twice among all, which no server does"
+        problem = (
+            "power-sgd needs two all-reduces and does not work with parameter servers"
+        )
         yield Fault(
-            _KEY, problem, "choose another", involves=("synchronization.scheme",)
+            _KEY,
+            problem,
+            "use another compression method",
+            involves=("synchronization.scheme",),
         )
     algorithm = synchronization.algorithm
     if method in GATHERED and is_summed and algorithm not in {"ring", "auto"}:
-        problem = f"{method} is gathered, and {algorithm} sums gradients on their way"
+        problem = (
+            f"{method} gradients are all-gathered, so the {algorithm} all-reduce"
+            " algorithm does not apply"
+        )
         involves = ("synchronization.algorithm",)
-        yield Fault(_KEY, problem, "leave algorithm out", involves=involves)
+        yield Fault(_KEY, problem, "remove algorithm", involves=involves)
     if parallelism and is_summed:
         yield from _split_faults(synchronization, parallelism, training)
     if training and method in HALVED:
         sent = training.gradient_precision
         if sent != "fp32":
-            problem = f"{method}, but gradients are summed in {sent} anyway"
+            problem = (
+                f"{method} compression has no effect, because gradients are already"
+                f" reduced in {sent}"
+            )
             involves = ("training.gradient_precision",)
-            yield Fault(_KEY, problem, "take it out", involves=involves)
+            yield Fault(_KEY, problem, "remove it", involves=involves)
 
 
 def node_faults(
@@ -86,11 +99,12 @@ def node_faults(
     block = parallelism.tensor * replicas_on_node(parallelism, cluster, replicas)
     if plane % block or (block % node and node % plane):
         problem = (
-            f"replicas of {parallelism.tensor} devices do not fill nodes of {node}"
+            f"data-parallel groups with TP size {parallelism.tensor} do not align"
+            f" with nodes of {node} GPUs"
         )
         involves = ("parallelism.tensor", "cluster.devices_per_node")
         key = "synchronization.compression_between_nodes"
-        yield Fault(key, problem, "take it out", involves=involves)
+        yield Fault(key, problem, "remove it", involves=involves)
 
 
 def replicas_on_node(
@@ -116,17 +130,20 @@ def _split_faults(
     has_owners = zero == 1 and is_torch
     has_owners &= not (parallelism.overlap_gather or parallelism.sum_whole)
     if zero and synchronization.compression_between_nodes:
-        problem = "zero divides states among the very replicas that would first sum"
-        key, involves = "synchronization.compression_between_nodes", _ZERO
-        yield Fault(key, problem, "take it out, or write zero = 0", involves=involves)
-    if zero and method not in HALVED and not has_owners:
-        problem = f"no library reduces {method} gradients into parts, as zero = {zero}"
-        remedy = (
-            'take fp16 or bf16, write zero = 0, or zero = 1 with framework = "torch",'
-            " which sums whole gradients"
+        problem = (
+            "cannot be combined with ZeRO, which shards gradients across the ranks"
+            " that would first reduce them within the node"
         )
-        yield Fault(_KEY, f"{problem} does", remedy, involves=_ZERO)
+        key, involves = "synchronization.compression_between_nodes", _ZERO
+        yield Fault(key, problem, "remove it, or set zero = 0", involves=involves)
+    if zero and method not in HALVED and not has_owners:
+        problem = f"{method} compression is not supported with ZeRO stage {zero}"
+        remedy = (
+            "use fp16 or bf16 compression, zero = 0, or zero = 1 with framework ="
+            ' "torch", which all-reduces full gradients'
+        )
+        yield Fault(_KEY, problem, remedy, involves=_ZERO)
     if parallelism.expert > 1:
-        problem = "compression and divided experts are not built together yet"
+        problem = "gradient compression is not supported with expert parallelism"
         involves = ("parallelism.expert",)
-        yield Fault(_KEY, problem, "write expert = 1", involves=involves)
+        yield Fault(_KEY, problem, "set expert = 1", involves=involves)

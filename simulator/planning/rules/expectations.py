@@ -1,4 +1,4 @@
-"""Whether a prediction keeps the bounds of `[expect]`."""
+"""Checks a prediction against the bounds in `[expect]`."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ def failures(expect: ExpectSection, values: Mapping[str, Any]) -> list[str]:
         predicted = values.get(_JSON_KEYS.get(name, name))
         wanted = f"{bound.comparison} {format_quantity(bound.value, bound.unit)}"
         if predicted is None:
-            lines.append(f"expect.{name}: wanted {wanted}, but there is no prediction")
+            lines.append(
+                f"expect.{name}: expected {wanted}, but there is no prediction for it"
+            )
         elif not bound.holds(predicted):
             got = format_quantity(predicted, bound.unit)
-            lines.append(f"expect.{name}: wanted {wanted}, predicted {got}")
+            lines.append(f"expect.{name}: expected {wanted}, predicted {got}")
     return lines

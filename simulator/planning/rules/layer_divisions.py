@@ -1,4 +1,4 @@
-"""Whether layers can divide states, tokens and experts otherwise than a plan's others.
+"""Validates per-layer overrides of ZeRO, context and expert parallelism.
 
 A choice that is true in any case, such as `expert = 1` where no plan divides experts,
 is no fault, so that degrees can be varied under it; one that no layer could follow is.
@@ -41,17 +41,25 @@ def _token_faults(rule: LayerSection, key: str, named: list[Layer]) -> Iterator[
     operators = [operator for layer in named for operator in layer.operators]
     outside_blocks = next((layer for layer in named if layer.role != "block"), None)
     if rule.context and outside_blocks:
-        problem = f"{outside_blocks.name} is no block, and divides its tokens as all do"
+        problem = (
+            "context parallelism can be disabled only for transformer blocks, not for"
+            f" {outside_blocks.name}"
+        )
         yield Fault(f"{key}.context", problem, "match blocks only")
     if rule.context and rule.context_method:
-        problem = "layers of whole samples have all keys and values"
-        yield Fault(f"{key}.context_method", problem, "leave one of the two out")
+        problem = (
+            "has no effect with context = 1, where each rank already has all keys and"
+            " values"
+        )
+        yield Fault(f"{key}.context_method", problem, "remove one of them")
     elif named and rule.context_method and not _any_of(FlashAttention, operators):
-        problem = "these layers have no attention over several devices' tokens"
-        yield Fault(f"{key}.context_method", problem, "leave it out")
+        problem = (
+            "the matched layers have no attention that context parallelism applies to"
+        )
+        yield Fault(f"{key}.context_method", problem, "remove it")
     if named and rule.expert and not _any_of(ExpertLinear, operators):
-        problem = "these layers have no experts"
-        yield Fault(f"{key}.expert", problem, "leave it out")
+        problem = "the matched layers have no experts"
+        yield Fault(f"{key}.expert", problem, "remove it")
 
 
 def _any_of(kind: type, operators: Sequence[object]) -> bool:
@@ -63,8 +71,13 @@ def _state_faults(
 ) -> Iterator[Fault]:
     """Choices of how many replicas divide the states."""
     if rule.zero is not None and rule.zero > parallelism.zero:
-        problem = f"{rule.zero}, but all other layers have zero = {parallelism.zero}"
-        remedy = f"write zero = {rule.zero} for all, and less for the others"
+        problem = (
+            f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero ="
+            f" {parallelism.zero}"
+        )
+        remedy = (
+            f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
+        )
         yield Fault(f"{key}.zero", problem, remedy, involves=_INVOLVES)
     elif rule.reshard is not None:
         yield from _reshard_faults(parallelism, rule, key, named)
@@ -78,8 +91,11 @@ def _reshard_faults(
     if 3 in divided or not named:
         return
     said = "true" if rule.reshard else "false"
-    problem = f"{said}, but parameters of these layers are not divided"
-    remedy = "write zero = 3, or leave it out"
+    problem = (
+        f"{said} has no effect, because the parameters of the matched layers are not"
+        " sharded"
+    )
+    remedy = "set zero = 3, or remove it"
     yield Fault(f"{key}.reshard", problem, remedy, involves=_INVOLVES)
 
 
@@ -94,5 +110,8 @@ def _table_faults(
             continue
         pair = (layer, source)
         if len({layer_settings(parallelism, one).zero for one in pair}) > 1:
-            problem = f"{layer.name} shares its table with {source.name}"
-            yield Fault(f"{key}.zero", problem, "match both, or neither")
+            problem = (
+                f"{layer.name} and {source.name} have tied weights but different ZeRO"
+                " stages"
+            )
+            yield Fault(f"{key}.zero", problem, "match both layers or neither")

@@ -1,4 +1,4 @@
-"""Whether the choices for layers by name can be done."""
+"""Validates the per-layer overrides in `[[parallelism.layers]]`."""
 
 from __future__ import annotations
 
@@ -76,15 +76,18 @@ def _rule_faults(
     is_by_neurons = rule.split == "neurons"
     for name in ("scheme", "updates"):
         if getattr(rule, name) is not None and not is_by_neurons:
-            problem = "is of layers that are split by neurons"
-            remedy = f'add split = "neurons", or leave {name} out'
+            problem = 'applies only to layers with split = "neurons"'
+            remedy = f'add split = "neurons", or remove {name}'
             yield Fault(f"{key}.{name}", problem, remedy)
     if is_by_neurons and rule.recompute is not None:
-        problem = "layers split by neurons keep what a portion needs"
-        yield Fault(f"{key}.recompute", problem, "leave recompute out")
+        problem = (
+            "activation checkpointing is not supported for layers with split ="
+            ' "neurons"'
+        )
+        yield Fault(f"{key}.recompute", problem, "remove recompute")
     if rule.scheme == "all-at-once" and rule.updates == "each-portion":
-        problem = "all samples at once are one portion"
-        remedy = 'write updates = "once", or scheme = "in-turn" or "in-slices"'
+        problem = 'scheme = "all-at-once" has only one sub-batch to update after'
+        remedy = 'set updates = "once", or scheme = "in-turn" or "in-slices"'
         yield Fault(f"{key}.updates", problem, remedy)
 
 
@@ -99,16 +102,20 @@ def _recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator
         chosen = {layer_settings(parallelism, layer).recompute for layer in named}
         has_any = any(map(layer_has_attention, named))
         if rule.recompute == "selective" and "selective" in chosen and not has_any:
-            problem = "selective recomputation drops attention scores, and these"
+            problem = (
+                "selective checkpointing recomputes attention scores, but the matched"
+            )
             key = f"{_KEY}[{index}].recompute"
             remedy = f"allowed: {WITHOUT_SCORES}"
             yield Fault(key, f"{problem} layers store none", remedy)
         if rule.recompute is not None and is_special:
             name = "early" if parallelism.recompute_early else "all"
-            problem = f"recompute_{name} is of stages that recompute every block alike"
+            problem = (
+                f"per-layer checkpointing cannot be combined with recompute_{name}"
+            )
             involves = (f"parallelism.recompute_{name}",)
             key = f"{_KEY}[{index}].recompute"
-            yield Fault(key, problem, "leave one of the two out", involves=involves)
+            yield Fault(key, problem, "remove one of them", involves=involves)
 
 
 def _place_faults(
@@ -120,26 +127,39 @@ def _place_faults(
     for name, only in alone.items():
         degree = getattr(parallelism, name)
         if degree > only:
-            problem = f"the replicas divide neurons, but {name} = {degree}"
+            problem = (
+                f'split = "neurons" requires pure data parallelism, but {name} ='
+                f" {degree}"
+            )
             involves = (f"parallelism.{name}",)
             yield Fault(
-                f"{key}.split", problem, f"write {name} = {only}", involves=involves
+                f"{key}.split", problem, f"set {name} = {only}", involves=involves
             )
     for layer in by_neurons:
         if product_of(layer) is None:
             dense = [x.name for x in model.layers if product_of(x)]
-            problem = f"{layer.name} is no dense layer, and cannot be split by neurons"
-            remedy = f"dense are {', '.join(dict.fromkeys(dense)) or 'none'}"
+            problem = (
+                f'split = "neurons" requires a fully connected layer, and {layer.name}'
+                " is not one"
+            )
+            remedy = (
+                f"fully connected layers: {', '.join(dict.fromkeys(dense)) or 'none'}"
+            )
             yield Fault(f"{key}.match", problem, remedy)
             return
     number = len(by_neurons)
     if number == len(model.layers):
-        problem = f"all layers of {model.name} would be split by neurons"
-        yield Fault(f"{key}.match", problem, "leave the first layers out")
+        problem = f'split = "neurons" cannot apply to every layer of {model.name}'
+        yield Fault(
+            f"{key}.match", problem, "exclude the first layers from the pattern"
+        )
     elif model.layers[-number:] != by_neurons:
         later = next(x for x in reversed(model.layers) if x not in by_neurons)
-        problem = f"layer {later.name} comes after {by_neurons[0].name}"
-        remedy = "only the last layers can be split by neurons"
+        problem = (
+            f"data-parallel layer {later.name} comes after model-parallel layer"
+            f" {by_neurons[0].name}"
+        )
+        remedy = 'only the final layers can have split = "neurons"'
         yield Fault(f"{key}.match", problem, remedy)
 
 
@@ -154,23 +174,25 @@ def _division_faults(
     rules = [layer_settings(parallelism, layer).neurons for layer in by_neurons]
     for name in ("scheme", "updates"):
         if len({getattr(rule, name) for rule in rules}) > 1:
-            problem = "differs between layers that are split by neurons"
-            yield Fault(f"{key}.{name}", problem, "they take their portions together")
+            problem = 'differs between layers with split = "neurons"'
+            yield Fault(
+                f"{key}.{name}", problem, "use the same value for all such layers"
+            )
     if not data:
         return
     products = [product for layer in by_neurons if (product := product_of(layer))]
     common = gcd(*(product.columns for product in products))
     if common % data:
         uneven = next(product for product in products if product.columns % data)
-        neurons = f"{uneven.columns} neurons of {uneven.name}"
-        problem = f"{data} replicas do not divide the {neurons}"
-        remedy = f"data has to divide {common}"
+        neurons = f"{uneven.columns} output features of {uneven.name}"
+        problem = f"the {neurons} are not divisible by DP size {data}"
+        remedy = f"the DP size must divide {common}"
         involves = ("parallelism.data", "cluster.nodes")
         yield Fault(f"{key}.split", problem, remedy, involves=involves)
     rule = rules[0]
     if batch and rule and rule.scheme == "in-slices" and batch.micro % data:
-        problem = f"{data} replicas do not divide a micro-batch of {batch.micro}"
-        remedy = f"micro = {-(-batch.micro // data) * data} would fit"
+        problem = f"micro-batch size {batch.micro} is not divisible by DP size {data}"
+        remedy = f"try micro = {-(-batch.micro // data) * data}"
         yield Fault(f"{key}.scheme", problem, remedy, involves=("batch.micro",))
 
 

@@ -1,4 +1,4 @@
-"""Whether the model of a plan can be built: one source, and dimensions that agree."""
+"""Validates `[model]`: exactly one source, and consistent dimensions."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.hints import choices, nearest_product
 
 _OTHERS = (
-    "`simulate list models`; of any other, Hugging Face's config.json goes into"
-    " model.file"
+    "`simulate list models`; for any other model, set model.file to its Hugging"
+    " Face config.json"
 )
 
 
@@ -21,20 +21,20 @@ def model_faults(model: ModelSection) -> Iterator[Fault]:
     """Faults that keep the model from being built."""
     sources = [name for name in ("name", "family", "file") if getattr(model, name)]
     if len(sources) > 1:
-        problem = f"both a {sources[0]} and a {sources[1]} are given"
+        problem = f"{sources[0]} and {sources[1]} are both set"
         second = (f"model.{sources[1]}",)
-        yield Fault("model", problem, "keep one of the two", involves=second)
+        yield Fault("model", problem, "remove one of them", involves=second)
     elif model.family:
         yield from _family_faults(model, model.family)
     elif model.file:
         yield from _dimension_faults(model)
     elif not model.name:
-        problem = "needs a name, or a family with its dimensions"
-        remedy = 'add name = "gpt3-175b"; `simulate list models` lists all'
+        problem = "needs a name, a config.json file, or a family with its dimensions"
+        remedy = 'add name = "gpt3-175b", or see `simulate list models`'
         yield Fault("model", problem, remedy)
     elif model.name in networks.FAMILIES:
-        problem = f"'{model.name}' is a family, not a published model"
-        yield Fault("model.name", problem, f'write family = "{model.name}"')
+        problem = f"'{model.name}' is an architecture family, not a model name"
+        yield Fault("model.name", problem, f'set family = "{model.name}"')
     elif not networks.is_published(model.name):
         known = networks.names()
         remedy = choices(model.name, known, _OTHERS, find=nearest_product)

@@ -1,4 +1,4 @@
-"""Whether the keys of the network make a graph, and what fits on it.
+"""Validates the inter-node topology and its parameters.
 
 A plan on a switch has no graph; only its keys are looked at, and nothing is loaded.
 """
@@ -36,8 +36,8 @@ from rehearsal.simulator.planning.tables.value_types import shown
 
 _TABLE = "cluster.network"
 _TOPOLOGY = f"{_TABLE}.topology"
-_LINKLESS = 'a "switch" has no cables to name'
-_STAR = f'write topology = "star" in [{_TABLE}], whose cables have names'
+_LINKLESS = 'topology = "switch" has no individual links'
+_STAR = f'set topology = "star" in [{_TABLE}] to address links by name'
 
 
 def network_faults(cluster: ClusterSection) -> Iterator[Fault]:
@@ -57,8 +57,8 @@ def network_faults(cluster: ClusterSection) -> Iterator[Fault]:
                 key = f"{_TABLE}.{name}"
                 yield Fault(key, _LINKLESS, _STAR, involves=(_TOPOLOGY,))
         if network.routing == "dimension-order" and cluster.node is not None:
-            problem = 'a "switch" is no grid, which dimension order needs'
-            yield Fault(f"{_TABLE}.routing", problem, "leave it out")
+            problem = 'dimension-order routing requires a torus or mesh, not a "switch"'
+            yield Fault(f"{_TABLE}.routing", problem, "remove it")
         return
     if foreign:
         return
@@ -93,8 +93,8 @@ def _foreign(network: NetworkSection) -> Iterator[Fault]:
     if network.probability is not None and network.degree is not None:
         key, other = f"{_TABLE}.degree", f"{_TABLE}.probability"
         if network.topology == "random":
-            problem = "both a probability and a degree are given"
-            yield Fault(key, problem, "keep one of the two", involves=(other,))
+            problem = "probability and degree are both set"
+            yield Fault(key, problem, "remove one of them", involves=(other,))
             return
     names = given(network)
     if not names:
@@ -103,7 +103,7 @@ def _foreign(network: NetworkSection) -> Iterator[Fault]:
 
     family = network.topology
     takes = _takes(family)
-    listed = ", ".join(takes) or "no parameter"
+    listed = ", ".join(takes) or "no parameters"
     for name in names:
         if name not in takes:
             owners = [other for other in FAMILIES if name in _takes(other)]
@@ -121,7 +121,7 @@ def _missing(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault
         if default is Parameter.empty and name not in have and not follows:
             yield Fault(
                 f"{_TABLE}.{name}",
-                f"is missing: {family} needs it",
+                f"is required by the {family} topology",
                 f"add {suggestion(family, name, cluster.nodes)}",
                 involves=(_TOPOLOGY,),
             )
@@ -147,12 +147,15 @@ def _sizes(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
             yield Fault(key, problem, _fitting(family, nodes, have), involves=involves)
             return
     if hosts > MAX_HOSTS:
-        problem = f"{hosts} hosts in a graph"
-        remedy = f"at most {MAX_HOSTS} are simulated"
+        problem = f"the topology is too large: {hosts} hosts"
+        remedy = f"the limit is {MAX_HOSTS}"
         yield Fault(key, problem, remedy, involves=involves)
     elif (cables := cables_of(family, hosts, have)) > MAX_CABLES:
-        problem = f"{family} of {hosts} hosts has up to {cables} cables"
-        remedy = f"at most {MAX_CABLES} are simulated"
+        problem = (
+            f"the topology is too large: {family} with {hosts} hosts has up to {cables}"
+            " links"
+        )
+        remedy = f"the limit is {MAX_CABLES}"
         yield Fault(key, problem, remedy, involves=involves)
 
 
@@ -160,23 +163,23 @@ def _fitting(family: str, nodes: int, have: dict[str, Any]) -> str:
     """Parameters that would make room for the nodes."""
     match family:
         case "torus" | "mesh":
-            return f"shape = {list(squarest(nodes))} would fit"
+            return f"try shape = {list(squarest(nodes))}"
         case "hypercube":
             dimension = max(1, (nodes - 1).bit_length())
             if 2**dimension == nodes:
-                return f"dimension = {dimension} would fit"
-            return f"nodes = {2**dimension} would fit; a hypercube has a power of two"
+                return f"try dimension = {dimension}"
+            return f"a hypercube needs a power of two, so try nodes = {2**dimension}"
         case "fat-tree":
-            return f"k = {smallest_fat_tree(nodes)} would fit"
+            return f"try k = {smallest_fat_tree(nodes)}"
         case "leaf-spine":
-            return f"hosts_per_leaf = {ceil(nodes / have['leaves'])} would fit"
+            return f"try hosts_per_leaf = {ceil(nodes / have['leaves'])}"
         case "clos":
             width = ceil(nodes / (have["pods"] * have["leaves_per_pod"]))
-            return f"hosts_per_leaf = {width} would fit"
+            return f"try hosts_per_leaf = {width}"
         case _:
             values = balanced_dragonfly(nodes).items()
             written = ", ".join(f"{name} = {value}" for name, value in values)
-            return f"{written} would fit"
+            return f"try {written}"
 
 
 def _graph_faults(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:

@@ -1,4 +1,4 @@
-"""Whether a graph inside a node can be, and an order of nodes is complete."""
+"""Validates the intra-node topology and the ring order."""
 
 # ruff: noqa: PLC0415 - a plan on a switch loads no graphs
 
@@ -27,9 +27,12 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
     if node is None:
         return
     if cluster.network and cluster.network.topology == "rail-optimized":
-        problem = "the servers of a rail-optimized network have a switch of their own"
+        problem = (
+            "cannot be combined with a rail-optimized network, which models each node"
+            " as one switch"
+        )
         key = "cluster.topology_file" if cluster.topology_file else _TABLE
-        yield Fault(key, problem, "leave it out", involves=(_RAILS,))
+        yield Fault(key, problem, "remove it", involves=(_RAILS,))
         return
     if cluster.topology_file is not None:
         yield from _inside_faults(cluster)
@@ -52,7 +55,10 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
         remedy = f"{node.topology} takes {', '.join(listed)}"
         yield Fault(f"{_TABLE}.{name}", problem, remedy, involves=(_TOPOLOGY,))
     if mine.get("pcie") is Parameter.empty and node.pcie is None:
-        problem = f"is missing: devices of {node.topology} reach adapters over PCIe"
+        problem = (
+            f"is required, because GPUs in a {node.topology} node reach the NICs over"
+            " PCIe"
+        )
         remedy = 'add pcie = "pcie-3-x16"'
         involves = (_TOPOLOGY,)
         yield Fault(f"{_TABLE}.pcie", problem, remedy, involves=involves)
@@ -88,16 +94,16 @@ def order_faults(
     twice = {node for node in order if node in seen or seen.add(node)}  # type: ignore[func-returns-value]
     beyond = sorted(node for node in seen if node >= nodes)
     if twice:
-        yield Fault(key, f"has {_nodes(sorted(twice))} twice", "name each node once")
+        yield Fault(key, f"lists {_nodes(sorted(twice))} twice", "list each node once")
     if beyond:
-        remedy = f"they are 0 … {nodes - 1}"
+        remedy = f"node indices are 0 to {nodes - 1}"
         problem = f"there is no {_nodes(beyond)}"
         yield Fault(key, problem, remedy, involves=involves)
     num_missing = nodes - len(seen) + len(beyond)
     if num_missing:
         first = [n for n in range(min(nodes, len(seen) + 8)) if n not in seen]
-        problem = f"lacks {_nodes(first, num_missing)}"
-        remedy = f"name all {nodes} nodes of the cluster"
+        problem = f"omits {_nodes(first, num_missing)}"
+        remedy = f"list all {nodes} nodes of the cluster"
         yield Fault(key, problem, remedy, involves=involves)
 
 

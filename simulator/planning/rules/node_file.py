@@ -1,4 +1,4 @@
-"""Whether a plan and the file that describes its nodes say the same."""
+"""Checks that a plan agrees with its `topology_file`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def node_file_faults(cluster: ClusterSection) -> Iterator[Fault]:
         return
     assert file is not None, "a file is named"
     for key, problem in _unlike(cluster, file):
-        remedy = f"leave {key} out, or the file"
+        remedy = f"remove either {key} or topology_file"
         yield Fault(key, problem.format(name), remedy, involves=(_KEY,))
 
 
@@ -40,16 +40,23 @@ def _unlike(cluster: ClusterSection, file: NodeFile) -> Iterator[tuple[str, str]
     """Keys that say something else than the file, and what it says."""
     devices, adapters = file.inside.devices, file.inside.adapters
     if cluster.devices_per_node != devices:
-        problem = f"{cluster.devices_per_node}, but {{}} has {devices} devices"
+        problem = f"is {cluster.devices_per_node}, but {{}} has {devices} GPUs"
         yield "cluster.devices_per_node", problem
     network = cluster.network
     if network and adapters and network.adapters_per_node > adapters:
-        problem = f"{network.adapters_per_node}, but {{}} has {adapters} adapters"
+        problem = f"is {network.adapters_per_node}, but {{}} has {adapters} NICs"
         yield "cluster.network.adapters_per_node", problem
     is_nvlink = catalogue.link(file.fabric).kind == "nvlink" if file.fabric else False
     if devices > 1 and is_nvlink != file.inside.has_nvlink:
-        has = "joins devices by NVLink" if file.inside.has_nvlink else "has no NVLink"
-        yield "cluster.fabric", f"{shown(file.fabric)}, but {{}} {has}"
+        has = (
+            "connects the GPUs with NVLink"
+            if file.inside.has_nvlink
+            else "has no NVLink"
+        )
+        yield "cluster.fabric", f"is {shown(file.fabric)}, but {{}} {has}"
     for name in sorted(cluster.node.model_fields_set if cluster.node else ()):
         if name not in _OF_PCIE:
-            yield f"cluster.node.{name}", "{} says what joins the devices"
+            yield (
+                f"cluster.node.{name}",
+                "conflicts with {}, which already defines the intra-node topology",
+            )

@@ -1,4 +1,4 @@
-"""Whether the device offers the plan's number formats, and whether they agree."""
+"""Validates precision settings against each other and against the GPU."""
 
 from __future__ import annotations
 
@@ -21,18 +21,22 @@ def fixed_point_faults(training: TrainingSection) -> Iterator[Fault]:
     bits, fraction = _FIXED.get(own), training.fraction
     involves = ("training.precision",)
     if fraction is not None and bits is None:
-        problem = f"{own} numbers have no fixed point"
-        remedy = 'write precision = "fixed16", or leave fraction out'
+        problem = f"applies only to fixed-point formats, but precision is {own}"
+        remedy = 'set precision = "fixed16", or remove fraction'
         yield Fault("training.fraction", problem, remedy, involves=involves)
     elif fraction is not None and bits is not None and fraction >= bits:
-        problem = f"{own} numbers have {bits} bits, with that of the sign"
+        problem = f"{own} has only {bits} bits, including the sign bit"
         yield Fault(
-            "training.fraction", problem, f"at most {bits - 1}", involves=involves
+            "training.fraction", problem, f"use at most {bits - 1}", involves=involves
         )
     if own != sent and {own, sent} & _FIXED.keys():
-        problem = f"gradients in {training.gradient_precision} do not go with"
-        problem += f" {training.precision}: fixed-point training has one format"
-        remedy = "leave gradient_precision out"
+        problem = (
+            f"{training.gradient_precision} gradients cannot be combined with precision"
+        )
+        problem += (
+            f" {training.precision}, because fixed-point training uses a single format"
+        )
+        remedy = "remove gradient_precision"
         yield Fault("training.gradient_precision", problem, remedy, involves=involves)
 
 
@@ -43,8 +47,8 @@ def scale_faults(model: ModelSection, training: TrainingSection) -> Iterator[Fau
         return
     yield Fault(
         "training.scale_group",
-        "only fp8 by Transformer Engine's kernels has scales that ranks agree on",
-        'leave it out, or write precision = "fp8" and kernels = "engine"',
+        "amax reduction applies only to FP8 training with Transformer Engine",
+        'remove it, or set precision = "fp8" and model.kernels = "engine"',
         involves=("training.precision", "model.kernels"),
     )
 
@@ -72,7 +76,7 @@ def _device_faults(training: TrainingSection, name: str, key: str) -> Iterator[F
     built = [each for each in FORMATS if each in peak]
     yield Fault(
         "training.precision",
-        f"{name} does not offer {precision}",
-        f"allowed on it: {', '.join(built)}",
+        f"{name} does not support {precision}",
+        f"supported: {', '.join(built)}",
         involves=(key,),
     )

@@ -1,4 +1,4 @@
-"""Whether a pipeline comes out even: its schedule, micro-batches and stages."""
+"""Validates the pipeline schedule, micro-batch count and stage sizes."""
 
 from __future__ import annotations
 
@@ -27,28 +27,35 @@ def schedule_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     involves = ("parallelism.schedule",)
     key = "parallelism.virtual_stages"
     if chunks > 1 and not is_interleaved:
-        problem = f"{chunks} virtual stages need the interleaved schedule"
-        remedy = f'schedule is "{schedule}": change it, or leave virtual_stages out'
+        problem = (
+            f"{chunks} virtual stages require the interleaved schedule, but schedule is"
+            f' "{schedule}"'
+        )
+        remedy = 'set schedule = "interleaved", or remove virtual_stages'
         yield Fault(key, problem, remedy, involves=involves)
     if is_interleaved and chunks < 2:
-        problem = f"the interleaved schedule needs at least 2, got {chunks}"
+        problem = (
+            f"the interleaved schedule requires at least 2 virtual stages, got {chunks}"
+        )
         yield Fault(key, problem, "add virtual_stages = 2", involves=involves)
     if is_interleaved and parallelism.pipeline < 2:
-        problem = "the interleaved schedule needs at least 2, got 1"
+        problem = "the interleaved schedule requires a PP size of at least 2, got 1"
         yield Fault("parallelism.pipeline", problem, involves=involves)
     if parallelism.sequence and parallelism.tensor < 2:
-        problem = "sequence parallelism divides over the tensor ranks, and tensor = 1"
-        remedy = "raise tensor, or leave sequence out"
+        problem = "sequence parallelism requires tensor parallelism, but tensor = 1"
+        remedy = "increase tensor, or remove sequence"
         yield Fault("parallelism.sequence", problem, remedy)
     if parallelism.async_tensor and not parallelism.sequence:
-        problem = "asynchronous tensor parallelism works on chunks of the sequence"
+        problem = "asynchronous tensor parallelism requires sequence parallelism"
         involves = ("parallelism.sequence",)
-        remedy = "add sequence = true, or leave async_tensor out"
+        remedy = "add sequence = true, or remove async_tensor"
         yield Fault("parallelism.async_tensor", problem, remedy, involves=involves)
     if parallelism.overlap_passes and SCHEDULES[schedule].pairs is None:
         able = sorted(name for name, row in SCHEDULES.items() if row.pairs is not None)
-        problem = f"in {schedule}, no forward and backward can run as one"
-        remedy = f"schedules that have such pairs: {', '.join(able)}"
+        problem = (
+            f"the {schedule} schedule cannot overlap a forward with a backward pass"
+        )
+        remedy = f"schedules that can: {', '.join(able)}"
         involves = ("parallelism.schedule",)
         yield Fault("parallelism.overlap_passes", problem, remedy, involves=involves)
 
@@ -59,12 +66,15 @@ def sending_faults(
     """Fault if tensor ranks cannot send what `scatter_sends` says."""
     key, is_scattered = "parallelism.scatter_sends", parallelism.scatter_sends
     if parallelism.sequence and is_scattered is False:
-        problem = "under sequence parallelism a tensor rank holds its part only"
-        remedy = "leave scatter_sends or sequence out"
+        problem = (
+            "cannot be false with sequence parallelism, where each TP rank holds only"
+            " its slice of an activation"
+        )
+        remedy = "remove scatter_sends or sequence"
         yield Fault(key, problem, remedy, involves=("parallelism.sequence",))
     if training.framework == "torch" and is_scattered and not parallelism.sequence:
-        problem = "torch's pipelines send whole activations"
-        remedy = "leave scatter_sends out, or framework"
+        problem = 'PyTorch pipelines (framework = "torch") always send full activations'
+        remedy = "remove scatter_sends or training.framework"
         yield Fault(key, problem, remedy, involves=("training.framework",))
 
 
@@ -74,24 +84,24 @@ def neighbour_faults(
     """Faults where the replicas of a stage have to be neighbours."""
     if parallelism.order == "tensor-data-pipeline":
         return
-    key, remedy = "parallelism.order", "leave order out"
+    key, remedy = "parallelism.order", "remove order"
     for name in ("context", "expert"):
         if (degree := getattr(parallelism, name)) > 1:
             problem = (
-                f"{parallelism.order} is for plans that divide neither tokens nor"
-                f" experts, got {name} = {degree}"
+                f"rank order {parallelism.order} does not support context or expert"
+                f" parallelism, but {name} = {degree}"
             )
             yield Fault(key, problem, remedy, involves=(f"parallelism.{name}",))
     if synchronization and not synchronization.spec.reduces_in_step:
         problem = (
-            f"{parallelism.order} is for replicas that agree by all-reduce, got"
+            f"rank order {parallelism.order} requires the all-reduce scheme, got"
             f" {synchronization.scheme}"
         )
         yield Fault(key, problem, remedy, involves=("synchronization.scheme",))
     if synchronization and synchronization.compression_between_nodes:
         problem = (
-            f"{parallelism.order} leaves too few replicas in a node to compress"
-            " between nodes"
+            f"rank order {parallelism.order} leaves too few data-parallel ranks per"
+            " node for compression_between_nodes"
         )
         involves = ("synchronization.compression_between_nodes",)
         yield Fault(key, problem, remedy, involves=involves)
@@ -105,28 +115,35 @@ def batch_faults(
     key = "batch.global"
     involves = ("batch.micro", "parallelism.data")
     count, rest = divmod(samples, portion)
-    product = f"{samples} samples / ({batch.micro} micro x {data} data)"
+    product = f"{samples} / (micro-batch size {batch.micro} x DP {data})"
     if rest:
-        problem = f"{product} = {samples / portion:.4g} micro-batches"
-        remedy = f"global = {(count + 1) * portion} would fit"
+        problem = (
+            f"the number of micro-batches must be an integer, but {product} ="
+            f" {samples / portion:.4g}"
+        )
+        remedy = f"try global = {(count + 1) * portion}"
         yield Fault(key, problem, remedy, involves=involves)
         return
     pipeline = parallelism.pipeline
     if parallelism.schedule == "interleaved" and count % pipeline:
-        rounds = f"{count} / {pipeline} = {count / pipeline:.4g}"
         nearest = -(-count // pipeline) * pipeline
         yield Fault(
             key,
-            "the interleaved schedule takes micro-batches in rounds of the pipeline: "
-            f"{product} = {count} micro-batches, {rounds} rounds",
-            f"global = {nearest * portion} would fit",
+            (
+                "the interleaved schedule requires the number of micro-batches,"
+                f" {product} = {count}, to be divisible by PP size {pipeline}"
+            ),
+            f"try global = {nearest * portion}",
             involves=(*involves, "parallelism.pipeline"),
         )
     yield from _shape_faults(parallelism, count, key)
     stages = parallelism.num_stages
     if count * stages > _MAX_ACTIONS:
-        problem = f"{count} micro-batches x {stages} stages = {count * stages} passes"
-        remedy = f"at most {_MAX_ACTIONS} are simulated; raise micro"
+        problem = (
+            f"the step is too large to simulate: {count} micro-batches x {stages}"
+            f" stages = {count * stages} passes"
+        )
+        remedy = f"the limit is {_MAX_ACTIONS}, so increase batch.micro"
         yield Fault(key, problem, remedy, involves=involves)
 
 
@@ -139,7 +156,9 @@ def _shape_faults(
     problem = SCHEDULES[name].allows(shape)
     if problem and name != "interleaved":
         problem = f"the {name} schedule {problem}, got {count} micro-batches"
-        remedy = "change global or micro, or choose another schedule, such as zb-h1"
+        remedy = (
+            "change batch.global or batch.micro, or use another schedule, such as zb-h1"
+        )
         involves = ("parallelism.schedule", "parallelism.pipeline", "batch.micro")
         yield Fault(key, problem, remedy, involves=involves)
 
@@ -157,24 +176,24 @@ def stage_faults(
     if blocks % stages == 0:
         return
     pipeline, chunks = parallelism.pipeline, stages // parallelism.pipeline
-    split = f"{pipeline} pipeline" + (f" x {chunks} virtual" if chunks > 1 else "")
-    problem = f"{blocks} blocks of {model.name} / ({split} stages)"
+    split = f"PP {pipeline}" + (f" x {chunks} virtual stages" if chunks > 1 else "")
+    problem = f"the {blocks} layers of {model.name} are not divisible by {split}"
     if blocks % chunks == 0:
         both = gcd(
             blocks // chunks,
             quotient(devices, parallelism.tensor * parallelism.context),
         )
-        remedy = f"pipeline = {nearest_divisor(both, pipeline)} would fit"
+        remedy = f"try pipeline = {nearest_divisor(both, pipeline)}"
         if blocks >= stages:
             remedy += ', or balance = "time"'
     else:
         remedy = (
-            f"virtual_stages has to divide {blocks} as well, unless stages counts the "
-            f"blocks of each of the {stages}"
+            f"virtual_stages must also divide {blocks}, unless parallelism.stages"
+            f" lists the layer counts of all {stages} stages"
         )
     yield Fault(
         "parallelism.pipeline",
-        f"{problem} = {blocks / stages:.4g} blocks each",
+        f"{problem} ({blocks / stages:.4g} layers per stage)",
         remedy,
         involves=("parallelism.virtual_stages", "model.layers", "model.name"),
     )
@@ -186,17 +205,23 @@ def _given_stage_faults(
     """Faults in stages whose blocks the plan counts."""
     key, stages = "parallelism.stages", parallelism.num_stages
     if parallelism.balance != "layers":
-        yield Fault(key, "says what balance is to find", "leave one of the two out")
+        yield Fault(
+            key,
+            'cannot be combined with balance = "time", which chooses the stages itself',
+            "remove one of them",
+        )
     if len(sizes) != stages:
         problem = f"has {len(sizes)} entries, but there are {stages} stages"
         yield Fault(key, problem, involves=("parallelism.pipeline",))
         return
     if sum(sizes) != model.num_blocks:
-        problem = f"counts {sum(sizes)} blocks, but {model.name} has {model.num_blocks}"
+        problem = (
+            f"sums to {sum(sizes)} layers, but {model.name} has {model.num_blocks}"
+        )
         yield Fault(key, problem, involves=("model.layers", "model.name"))
     roles = {layer.role for layer in model.layers}
     may_be_empty = {0} if "embedding" in roles else set()
     may_be_empty |= {stages - 1} if "head" in roles else set()
     empty = [i for i, size in enumerate(sizes) if size == 0 and i not in may_be_empty]
     if empty:
-        yield Fault(key, f"leaves stage {empty[0]} without a layer")
+        yield Fault(key, f"stage {empty[0]} would have no layers")

@@ -17,8 +17,8 @@ from rehearsal.topologies.catalogue import device
 
 _SCHEME = "synchronization.scheme"
 _HOST = "synchronization.server_device"
-_PROCESSOR = 'name a processor, such as "xeon-e5-2670"'
-_PROBLEM = "parameter servers and {} are not built together yet"
+_PROCESSOR = 'set it to a CPU, such as "xeon-e5-2670"'
+_PROBLEM = "parameter servers are not supported with {}"
 
 
 def server_faults(
@@ -33,7 +33,9 @@ def server_faults(
     if synchronization.server_device is not None:
         yield from _device_faults(synchronization, synchronization.server_device)
     elif synchronization.spec.servers_multiply:
-        problem = "project-adam's servers multiply matrices, and nothing says on what"
+        problem = (
+            "is required, because project-adam runs GEMMs on its parameter servers"
+        )
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
     if cluster:
         yield from _places(synchronization, cluster)
@@ -42,17 +44,19 @@ def server_faults(
     problem = _PROBLEM
     mesh = parallelism
     if mesh and mesh.expert > 1:
-        text, keys = problem.format("divided experts"), ("parallelism.expert",)
-        yield Fault(_SCHEME, text, "write expert = 1", involves=keys)
+        text, keys = problem.format("expert parallelism"), ("parallelism.expert",)
+        yield Fault(_SCHEME, text, "set expert = 1", involves=keys)
     if mesh and mesh.layers:
-        text, keys = problem.format("layers by name"), ("parallelism.layers",)
-        yield Fault(_SCHEME, text, "leave [[parallelism.layers]] out", involves=keys)
+        text, keys = problem.format("per-layer overrides"), ("parallelism.layers",)
+        yield Fault(_SCHEME, text, "remove [[parallelism.layers]]", involves=keys)
     if mesh and mesh.zero:
-        text, keys = problem.format("divided states"), ("parallelism.zero",)
-        yield Fault(_SCHEME, text, "write zero = 0", involves=keys)
+        text, keys = problem.format("ZeRO/FSDP sharding"), ("parallelism.zero",)
+        yield Fault(_SCHEME, text, "set zero = 0", involves=keys)
     if stage_times:
         text = problem.format("[stage_times]")
-        yield Fault(_SCHEME, text, "write [device_step]", involves=("stage_times",))
+        yield Fault(
+            _SCHEME, text, "use [device_step] instead", involves=("stage_times",)
+        )
 
 
 def _device_faults(
@@ -61,16 +65,19 @@ def _device_faults(
     """Faults in what the hosts of dedicated servers are."""
     if not synchronization.dedicated_servers:
         problem = (
-            "servers are processes on the cluster's nodes, and have no other hosts"
+            "applies only to dedicated parameter servers, but these run on the"
+            " training nodes"
         )
-        remedy = "write dedicated_servers = true, or leave server_device out"
+        remedy = "set dedicated_servers = true, or remove server_device"
         dedicated = ("synchronization.dedicated_servers",)
         yield Fault(_HOST, problem, remedy, involves=dedicated)
     unknown = list(name_fault(_HOST, "device", name))
     yield from unknown
     multiplies = synchronization.spec.servers_multiply
     if multiplies and not unknown and "fp32" not in device(name).peak:
-        problem = f"{name} has no rate for fp32, in which servers multiply"
+        problem = (
+            f"the parameter servers run fp32 GEMMs, but {name} has no fp32 peak FLOP/s"
+        )
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
 
 
@@ -97,15 +104,18 @@ def host_faults(
     if not is_graph or keys.bandwidth is not None:
         return
     if keys.spec.pushes_in_step and cluster.background:
-        problem = "servers on hosts of their own and cross traffic are not built"
-        problem, remedy = f"{problem} together yet", "leave it out"
+        problem = "dedicated parameter servers are not supported"
+        problem, remedy = f"{problem} with background traffic", "remove it"
         yield Fault("cluster.background", problem, remedy, involves=(_SCHEME,))
         return
     count, spare = keys.servers or cluster.nodes, num_network_nodes(cluster)
     spare -= cluster.nodes
     if count > spare:
-        problem = f"{count} servers on a graph with {spare} hosts beside its nodes"
-        remedy = "a larger graph, or dedicated_servers = false"
+        problem = (
+            f"{count} dedicated servers need their own hosts, but the topology has only"
+            f" {spare} spare"
+        )
+        remedy = "use a larger topology, or set dedicated_servers = false"
         involved = ("synchronization.servers", "cluster.network.topology")
         yield Fault(
             "synchronization.dedicated_servers", problem, remedy, involves=involved
@@ -119,12 +129,15 @@ def _places(
     count = synchronization.servers
     copies, most = synchronization.copies, count or cluster.nodes
     if "copies" in synchronization.spec.keys and copies > most:
-        text = f"{copies} copies, each on another server, but there are {most} servers"
-        remedy, servers = f"at most {most}", ("synchronization.servers",)
+        text = f"{copies} copies need as many parameter servers, but there are {most}"
+        remedy, servers = f"use at most {most}", ("synchronization.servers",)
         yield Fault("synchronization.copies", text, remedy, involves=servers)
     if synchronization.dedicated_servers or count is None:
         return
     if count > cluster.nodes:
-        text = f"{count} servers, each on a node, but the cluster has {cluster.nodes}"
-        remedy, nodes = f"at most {cluster.nodes}", ("cluster.nodes",)
+        text = (
+            f"{count} parameter servers need one node each, but the cluster has"
+            f" {cluster.nodes}"
+        )
+        remedy, nodes = f"use at most {cluster.nodes}", ("cluster.nodes",)
         yield Fault("synchronization.servers", text, remedy, involves=nodes)

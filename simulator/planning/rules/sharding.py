@@ -1,4 +1,4 @@
-"""How the keys that divide states among replicas have to fit together.
+"""Validates ZeRO/FSDP sharding settings.
 
 One rule for all that need a stage of ZeRO: what is written and cannot have an effect is
 a fault, and what is true in any case (a default, or `reduce_each = false` where whole
@@ -29,13 +29,17 @@ class _Need(NamedTuple):
 
 
 _NEEDS = {
-    "shard": _Need((1, 2, 3), "under zero = {} no states are divided"),
-    "prefetch": _Need((3,), "under zero = {} no layer is gathered"),
-    "reshard": _Need((3,), "under zero = {} parameters are not divided"),
-    "reduce_each": _Need((2, 3), "under zero = {} whole gradients are kept"),
-    "gather": _Need((3,), "under zero = {} no layer is gathered"),
-    "sum_whole": _Need((1, 2), "zero = {} sums no gradients into parts of buckets"),
-    "overlap_gather": _Need((1, 2), "zero = {} gathers nothing after the optimizer"),
+    "shard": _Need((1, 2, 3), "zero = {} shards nothing"),
+    "prefetch": _Need((3,), "zero = {} does not all-gather parameters layer by layer"),
+    "reshard": _Need((3,), "zero = {} does not shard parameters"),
+    "reduce_each": _Need((2, 3), "zero = {} does not shard gradients"),
+    "gather": _Need((3,), "zero = {} does not all-gather parameters layer by layer"),
+    "sum_whole": _Need(
+        (1, 2), "zero = {} does not reduce gradient buckets into shards"
+    ),
+    "overlap_gather": _Need(
+        (1, 2), "zero = {} has no parameter all-gather after the optimizer step"
+    ),
 }
 
 
@@ -47,25 +51,27 @@ def sharding_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
         *others, last = map(str, need.stages)
         stages = f"{', '.join(others)} or {last}" if others else last
         said = _said(getattr(parallelism, name))
-        problem = f"{said}, but {need.otherwise.format(zero)}"
-        remedy = f"write zero = {stages}, or leave it out"
+        problem = f"{said} has no effect, because {need.otherwise.format(zero)}"
+        remedy = f"set zero = {stages}, or remove it"
         involves = ("parallelism.zero",)
         yield Fault(f"parallelism.{name}", problem, remedy, involves=involves)
     experts = parallelism.expert_ranks
     is_given = zero and "shard" in parallelism.model_fields_set
     if is_given and parallelism.shard % experts:
-        problem = f"{parallelism.shard} devices divide states, and {experts} experts:"
-        problem += " groups of the first have to hold whole groups of the second"
+        problem = (
+            f"shard group size {parallelism.shard} is not a multiple of the {experts}"
+        )
+        problem += " data-parallel ranks in an expert-parallel group"
         involves = ("parallelism.expert",)
-        remedy = f"write a multiple of {experts}, or leave it out for all replicas"
+        remedy = f"use a multiple of {experts}, or remove it to shard across all ranks"
         yield Fault("parallelism.shard", problem, remedy, involves=involves)
 
 
 def frozen_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
     """Division of parameters that do not learn, which is not modelled."""
     if parallelism.zero == 3 and model.frozen_parameters:
-        problem = "3 divides what learns, and adapters stand beside what does not"
-        remedy = "write 2, or leave adapter_rank out"
+        problem = "LoRA with ZeRO-3/FSDP is not supported"
+        remedy = "set zero = 2, or remove model.adapter_rank"
         involves = ("model.adapter_rank",)
         yield Fault("parallelism.zero", problem, remedy, involves=involves)
 
@@ -75,9 +81,12 @@ def profiled_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     for index, rule in enumerate(parallelism.layers):
         for name in ("zero", "reshard"):
             if getattr(rule, name) is not None:
-                problem = "is of single layers, but [stage_times] has whole stages"
+                problem = (
+                    "per-layer sharding cannot be combined with [stage_times], which"
+                    " times whole stages"
+                )
                 key = f"parallelism.layers[{index}].{name}"
-                yield Fault(key, problem, "leave one of the two out")
+                yield Fault(key, problem, "remove one of them")
 
 
 def kept_faults(training: TrainingSection) -> Iterator[Fault]:
@@ -86,10 +95,13 @@ def kept_faults(training: TrainingSection) -> Iterator[Fault]:
     if precision not in {None, "fp32", training.precision}:
         yield Fault(
             "training.parameter_precision",
-            f"{precision}, but the plan computes in {training.precision}",
-            f"write {training.precision} or fp32, or leave it out"
+            (
+                f"parameters cannot be stored in {precision} when the compute precision"
+                f" is {training.precision}"
+            ),
+            f"use {training.precision} or fp32, or remove it"
             if training.precision != "tf32"
-            else "write fp32, or leave it out",
+            else "use fp32, or remove it",
             involves=("training.precision",),
         )
 
@@ -97,8 +109,10 @@ def kept_faults(training: TrainingSection) -> Iterator[Fault]:
 def offload_faults(training: TrainingSection) -> Iterator[Fault]:
     """States on the host under an optimizer whose products of matrices need devices."""
     if training.offload and training.optimizer == "muon":
-        problem = "the host updates, and muon's products of matrices are for devices"
-        remedy = "leave it out, or take another optimizer"
+        problem = (
+            "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"
+        )
+        remedy = "remove it, or use another optimizer"
         involves = ("training.optimizer",)
         yield Fault("training.offload", problem, remedy, involves=involves)
 

@@ -1,4 +1,4 @@
-"""Whether a split comes out even: degrees, groups, tensors, what is recomputed."""
+"""Validates group sizes, tensor parallelism and activation checkpointing."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ def degree_faults(
     total = share * (parallelism.data if is_given else 1)
     if total == devices or (not is_given and devices % share == 0):
         return
-    split = f"{tensor} tensor x {pipeline} pipeline"
+    split = f"TP {tensor} x PP {pipeline}"
     if context > 1:
-        split += f" x {context} context"
+        split += f" x CP {context}"
     if is_given:
-        split += f" x {parallelism.data} data"
-        problem = f"{split} = {total} devices, but the cluster has {machine}"
+        split += f" x DP {parallelism.data}"
+        problem = f"{split} = {total} GPUs, but the cluster has {machine}"
     else:
-        replicas = f"{devices} / {share} = {devices / share:.4g} replicas"
-        problem = f"{split} = {share} devices a replica, but the cluster has {machine}"
+        replicas = f"DP would be {devices / share:.4g}"
+        problem = f"the GPU count {machine} is not divisible by {split} = {share}"
         problem += f" ({replicas})"
     if devices % share == 0:
-        remedy = f"data = {devices // share} would fit"
+        remedy = f"try data = {devices // share}"
     else:
         remedy = _dividing_degrees(tensor, pipeline, context, devices)
     yield Fault("parallelism.data", problem, remedy, involves=involves)
@@ -66,24 +66,24 @@ def _dividing_degrees(tensor: int, pipeline: int, context: int, devices: int) ->
     for name, degree in degrees.items():
         others = prod(degrees.values()) // degree
         if devices % others == 0:
-            return f"{name} = {nearest_divisor(devices // others, degree)} would fit"
+            return f"try {name} = {nearest_divisor(devices // others, degree)}"
     names = [name for name in ("tensor", "pipeline", "context") if degrees[name] > 1]
-    return f"{' x '.join(names)} has to divide {devices}"
+    return f"{' x '.join(names)} must divide {devices}"
 
 
 def group_faults(parallelism: ParallelismSection, data: int) -> Iterator[Fault]:
     """Faults if neighbours among the data x context ranks form no whole groups."""
     replicas = data * parallelism.context
     for name, degree, parts in (
-        ("expert", parallelism.expert_ranks, "experts"),
-        ("shard", parallelism.shard or 1, "states"),
+        ("expert", parallelism.expert_ranks, "expert-parallel group"),
+        ("shard", parallelism.shard or 1, "shard group"),
     ):
         if replicas % degree:
-            shown = f"{data} data x {parallelism.context} context = {replicas} devices"
+            shown = f"DP {data} x CP {parallelism.context} = {replicas}"
             yield Fault(
                 f"parallelism.{name}",
-                f"{degree} devices that divide the {parts} do not divide {shown}",
-                f"{name} = {nearest_divisor(replicas, degree)} would fit",
+                f"{shown} is not divisible by the {parts} size {degree}",
+                f"try {name} = {nearest_divisor(replicas, degree)}",
                 involves=("parallelism.data", "parallelism.context"),
             )
 
@@ -113,24 +113,40 @@ def recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator[
     mesh = parallelism
     for name, usual in _OF_FULL.items():
         if getattr(mesh, name) != usual and mesh.recompute != "full":
-            problem = f"is of full recomputation, and recompute is {mesh.recompute}"
-            key, remedy = f"parallelism.{name}", 'write recompute = "full"'
+            problem = (
+                "requires full activation checkpointing, but recompute is"
+                f' "{mesh.recompute}"'
+            )
+            key, remedy = f"parallelism.{name}", 'set recompute = "full"'
             yield Fault(key, problem, remedy, involves=("parallelism.recompute",))
     yield from _stopping_faults(mesh)
     for name in ("sequence", "recompute_early"):
         if mesh.recompute_divided and getattr(mesh, name):
-            parts = {"sequence": "ranks have parts of a sequence anyway"}
+            parts = {
+                "sequence": (
+                    "has no effect with sequence parallelism, which already shards the"
+                    " saved inputs"
+                )
+            }
             problem = parts.get(
-                name, "stages that are computed early keep whole inputs"
+                name,
+                (
+                    "cannot be combined with recompute_early, which keeps unsharded"
+                    " inputs"
+                ),
             )
             key, involves = "parallelism.recompute_divided", (f"parallelism.{name}",)
-            yield Fault(key, problem, "leave it out", involves=involves)
+            yield Fault(key, problem, "remove it", involves=involves)
     if parallelism.recompute in BY_OPERATORS and model.attention == "none":
-        problem = f"keeps products of transformers, which {model.name} is not"
+        problem = (
+            f"this checkpointing mode requires a transformer, and {model.name} is not"
+            " one"
+        )
         yield Fault("parallelism.recompute", problem, "allowed: none, full")
     if parallelism.recompute == "selective" and not has_attention(model):
         problem = (
-            f"selective recomputation drops attention scores, {model.name} stores none"
+            f"selective checkpointing recomputes attention scores, but {model.name}"
+            " stores none"
         )
         others = "none, full" if model.attention == "none" else WITHOUT_SCORES
         yield Fault("parallelism.recompute", problem, f"allowed: {others}")
@@ -140,14 +156,18 @@ def _stopping_faults(mesh: ParallelismSection) -> Iterator[Fault]:
     """Faults where recomputation cannot stop before a block's end."""
     key = "parallelism.recompute_stops"
     if mesh.recompute_stops and mesh.recompute_early:
-        problem = "stages that are computed again early are computed to their end"
+        problem = (
+            "cannot be combined with recompute_early, which always recomputes the"
+            " whole stage"
+        )
         involves = ("parallelism.recompute_early",)
-        yield Fault(key, problem, "leave it out", involves=involves)
+        yield Fault(key, problem, "remove it", involves=involves)
     if mesh.recompute_stops and mesh.gather == "weight":
         problem = (
-            "blocks whose weights are gathered one by one are computed to their end"
+            'cannot be combined with gather = "weight", which always recomputes'
+            " whole layers"
         )
-        yield Fault(key, problem, "leave it out", involves=("parallelism.gather",))
+        yield Fault(key, problem, "remove it", involves=("parallelism.gather",))
 
 
 def tensor_faults(
@@ -159,13 +179,19 @@ def tensor_faults(
         return
     key = "parallelism.tensor"
     if not model.can_split_tensors:
-        problem = f"{model.name} has no operator that {tensor} tensor ranks can divide"
-        yield Fault(key, problem, "leave tensor out, or write tensor = 1")
+        problem = (
+            f"{model.name} has no layer that supports tensor parallelism (tensor ="
+            f" {tensor})"
+        )
+        yield Fault(key, problem, "remove tensor, or set it to 1")
         return
     if any(operator.name == OUTPUT_GROUPS for operator in model.layers[1].operators):
-        problem = f"all heads of {model.name} share one key, and none of its blocks"
-        problem += " is divided by tensor ranks"
-        remedy = "write tensor = 1: expert and zero divide it"
+        problem = (
+            f"tensor parallelism is not supported for {model.name}, whose attention"
+            " heads"
+        )
+        problem += " all share one key"
+        remedy = "set tensor = 1, and shard the model with expert and zero instead"
         yield Fault(key, problem, remedy, involves=("model.file",))
         return
     yield from _grid_faults(parallelism, model)
@@ -182,12 +208,14 @@ def tensor_faults(
         if count % tensor:
             fitting = nearest_divisor(gcd(own, *counts.values()), tensor)
             padded = f"{name} = {-(-count // tensor) * tensor}"
-            more = f", or pad: {padded}" if name == "vocabulary" else ""
+            more = f", or pad to {padded}" if name == "vocabulary" else ""
             yield Fault(
                 key,
-                f"{tensor} tensor ranks do not divide {name} = {count} of {model.name}"
-                f" ({count} / {tensor} = {count / tensor:.6g})",
-                f"tensor = {fitting} would fit{more}",
+                (
+                    f"{name} = {count} of {model.name} is not divisible by TP size"
+                    f" {tensor}"
+                ),
+                f"try tensor = {fitting}{more}",
                 involves=(f"model.{name}", "model.name", "model.family"),
             )
 
@@ -200,7 +228,10 @@ def _grid_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Faul
     rows, columns = rank_grid(parallelism.tensor)
     if rows <= height and columns <= width:
         return
-    problem = f"{parallelism.tensor} tensor ranks are a grid of {rows} x {columns}"
-    problem += f", finer than the {height} x {width} places of {layer} of {model.name}"
+    problem = (
+        f"TP size {parallelism.tensor} splits feature maps into {rows} x {columns}"
+        " tiles"
+    )
+    problem += f", but {layer} of {model.name} has only {height} x {width} positions"
     side = min(height, width, rows)
-    yield Fault("parallelism.tensor", problem, f"tensor = {side * side} would fit")
+    yield Fault("parallelism.tensor", problem, f"try tensor = {side * side}")

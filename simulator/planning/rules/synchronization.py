@@ -1,4 +1,4 @@
-"""What a scheme of synchronisation asks of a plan."""
+"""Validates the settings of each synchronization scheme."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
             continue
         *others, last = schemes
         names = f"{', '.join(others)} or {last}" if others else last
-        problem = f"is of {names}, and {scheme} has none"
-        remedy = "take it out, or choose such a scheme"
+        problem = f"applies only to {names}, but scheme is {scheme}"
+        remedy = "remove it, or change the scheme"
         yield Fault(f"synchronization.{name}", problem, remedy, involves=(_SCHEME,))
 
 
@@ -46,14 +46,19 @@ def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
         return
     names: tuple[str, ...] = ("neighbors",)
     other = "neighbors"
-    problem = "workers are drawn to a centre on servers, not to each other"
+    problem = (
+        'has no effect with centre = "servers", where workers average with the'
+        " parameter servers"
+    )
     if synchronization.centre == "neighbors":
         names, other = _OF_SERVERS, "servers"
-        problem = "workers are drawn to their neighbours, and there are no servers"
+        problem = (
+            'has no effect with centre = "neighbors", which uses no parameter servers'
+        )
     fields = SynchronizationSection.model_fields
     for name in names:
         if getattr(synchronization, name) != fields[name].default:
-            remedy = f'take it out, or write centre = "{other}"'
+            remedy = f'remove it, or set centre = "{other}"'
             centre = ("synchronization.centre",)
             yield Fault(f"synchronization.{name}", problem, remedy, involves=centre)
 
@@ -66,10 +71,16 @@ def fragment_faults(
         return
     count = sum(layer.parameters > 0 for layer in model.layers)
     if synchronization.fragments > count:
-        problem = f"{synchronization.fragments} fragments of {count} layers"
+        problem = (
+            f"{synchronization.fragments} fragments exceed the {count} layers that have"
+            " parameters"
+        )
         involved = ("synchronization.by_layer",)
         yield Fault(
-            "synchronization.fragments", problem, f"at most {count}", involves=involved
+            "synchronization.fragments",
+            problem,
+            f"use at most {count}",
+            involves=involved,
         )
 
 
@@ -90,13 +101,15 @@ def worker_faults(
     if not synchronization.spec.is_relaxed:
         return
     if stage_times:
-        problem = f"{synchronization.scheme} and [stage_times] are not built together"
-        yield Fault(_SCHEME, problem, "write [device_step]", involves=("stage_times",))
+        problem = f"{synchronization.scheme} is not supported with [stage_times]"
+        yield Fault(
+            _SCHEME, problem, "use [device_step] instead", involves=("stage_times",)
+        )
     yield from _key_faults(synchronization, synchronization.workers or data)
     count = synchronization.workers or data
     if data % count:
-        problem = f"{count} workers do not divide {data} replicas"
-        remedy = f"a divisor of {data}"
+        problem = f"DP size {data} is not divisible by {count} workers"
+        remedy = f"use a divisor of {data}"
         yield Fault(_WORKERS, problem, remedy, involves=("parallelism.data",))
         return
     if synchronization.has_threads:
@@ -104,8 +117,10 @@ def worker_faults(
     devices, per_node = cluster.num_devices // count, cluster.devices_per_node
     yield from _place_faults(synchronization.scheme, cluster, devices)
     if devices % per_node and per_node % devices:
-        problem = f"workers of {devices} devices do not fit nodes of {per_node}"
-        remedy = "whole nodes, or whole workers on a node"
+        problem = (
+            f"workers of {devices} GPUs do not align with nodes of {per_node} GPUs"
+        )
+        remedy = "a worker must span whole nodes, or a node must hold whole workers"
         keys = ("cluster.devices_per_node",)
         yield Fault(_WORKERS, problem, remedy, involves=keys)
 
@@ -135,11 +150,14 @@ def worker_group_faults(
                 f"a group of {size} ranks must fit inside a worker, and each of the"
                 f" {count} workers has {ranks}"
             )
-            remedy = f"write a smaller {name} or fewer {_WORKERS}"
+            remedy = f"use a smaller {name} or fewer {_WORKERS}"
             yield Fault(f"parallelism.{name}", problem, remedy, involves=involves)
     row = TABLE.get(("all-reduce", synchronization.algorithm))
     if row and not row.allows(replicas) and (reason := row.allows(ranks)):
-        problem, remedy = f"inside a worker, {reason}", "choose another, such as ring"
+        problem, remedy = (
+            f"inside a worker, {reason}",
+            "use another algorithm, such as ring",
+        )
         yield Fault("synchronization.algorithm", problem, remedy, involves=involves)
 
 
@@ -163,14 +181,18 @@ def portion_faults(
     ):
         threads = cluster.num_devices * build_cluster(cluster).device.num_units
         if not threads:
-            problem = f"{cluster.device} has no cores that threads could run on"
-            yield Fault("cluster.device", problem, "name a processor")
+            problem = (
+                f"this scheme runs one thread per core, but {cluster.device} has no"
+                " core count"
+            )
+            yield Fault("cluster.device", problem, "use a CPU")
         elif batch.global_ % (threads * batch.micro):
             problem = (
-                f"{batch.global_} samples do not suit {threads} threads, one a core"
+                f"global batch size {batch.global_} does not split into whole"
+                f" micro-batches across {threads} threads (one per core)"
             )
             remedy = (
-                f"write a multiple of {threads * batch.micro}, or change cluster.cores"
+                f"use a multiple of {threads * batch.micro}, or change cluster.cores"
             )
             yield Fault(
                 "batch.global",
@@ -183,12 +205,15 @@ def portion_faults(
         return
     key = "synchronization.portions"
     if portions < count:
-        problem = f"{portions} portions leave some of {count} workers without any"
-        yield Fault(key, problem, f"at least {count}", involves=(_WORKERS,))
+        problem = f"{portions} batch portions are too few for {count} workers"
+        yield Fault(key, problem, f"use at least {count}", involves=(_WORKERS,))
     least = batch.micro * (data // count)
     if batch.global_ % (portions * least):
-        problem = f"{portions} portions of {batch.global_} samples are not whole"
-        remedy = f"each has to be a multiple of {least} samples"
+        problem = (
+            f"global batch size {batch.global_} does not split evenly into {portions}"
+            " portions"
+        )
+        remedy = f"each portion must be a multiple of {least} samples"
         yield Fault(key, problem, remedy, involves=("batch.global", "batch.micro"))
 
 
@@ -202,20 +227,22 @@ def _place_faults(
         cluster: the hardware.
         devices: of a worker [1].
     """
-    beyond = f"{scheme} and {{}} are not built together yet"
+    beyond = f"{scheme} is not supported with {{}}"
     for name, feature in (
-        ("background", "cross traffic"),
-        ("shared_cores", "devices that share cores"),
+        ("background", "background traffic"),
+        ("shared_cores", "shared CPU cores"),
     ):
         if getattr(cluster, name):
-            remedy, keys = "leave it out", (_SCHEME,)
+            remedy, keys = "remove it", (_SCHEME,)
             yield Fault(
                 f"cluster.{name}", beyond.format(feature), remedy, involves=keys
             )
     if devices < cluster.devices_per_node and cluster.node is not None:
-        problem = beyond.format("several workers on the graph of a node")
+        problem = beyond.format(
+            "an explicit intra-node topology and several workers per node"
+        )
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
-        yield Fault(key, problem, "leave it out")
+        yield Fault(key, problem, "remove it")
 
 
 def _sharing(
@@ -248,12 +275,16 @@ def _memory_faults(
     if not _has_one_memory(cluster, devices):
         nodes = devices // per_node
         what = f"{nodes} nodes" if nodes > 1 else f"{devices} devices"
-        problem = f"{threads} share one memory, and {what} have several"
-        remedy = f"one device, or processors of one node on {' or '.join(_SOCKETS)}"
+        problem = f"{threads} need shared memory, but the plan spreads them over {what}"
+        remedy = (
+            f"use one device, or CPUs of one node connected by {' or '.join(_SOCKETS)}"
+        )
         yield Fault(_SCHEME, problem, remedy, involves=("cluster.nodes",))
     elif replicas < cluster.num_devices:
-        problem = f"{threads} have a whole network each"
-        yield Fault(_SCHEME, problem, "write 1 for every split", involves=_SPLITS)
+        problem = f"{threads} each need the whole model"
+        yield Fault(
+            _SCHEME, problem, "set tensor, pipeline and context to 1", involves=_SPLITS
+        )
 
 
 def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator[Fault]:
@@ -267,38 +298,54 @@ def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator
     keys = synchronization
     section = "synchronization"
     if keys.backups >= count:
-        problem = f"{keys.backups} backups of {count} workers leave none to wait for"
+        problem = (
+            f"{keys.backups} backup workers out of {count} leave no worker to wait for"
+        )
         involved = (_WORKERS, "parallelism.data")
         yield Fault(
-            f"{section}.backups", problem, f"at most {count - 1}", involves=involved
+            f"{section}.backups", problem, f"use at most {count - 1}", involves=involved
         )
     if keys.quorum > count:
-        problem = f"{keys.quorum} of {count} workers never come"
+        problem = f"a quorum of {keys.quorum} exceeds the {count} workers"
         involved = (_WORKERS, "parallelism.data")
-        yield Fault(f"{section}.quorum", problem, f"at most {count}", involves=involved)
+        yield Fault(
+            f"{section}.quorum", problem, f"use at most {count}", involves=involved
+        )
     period = (f"{section}.period",)
     for name in ("prefetch", "overlap_steps"):
         steps, limit = getattr(keys, name), keys.period - (name == "overlap_steps")
         if steps > limit:
-            problem = f"{steps} steps, but exchanges are every {keys.period}"
+            problem = (
+                f"{steps} steps are too many for a synchronization period of"
+                f" {keys.period}"
+            )
             yield Fault(
-                f"{section}.{name}", problem, f"at most {limit}", involves=period
+                f"{section}.{name}", problem, f"use at most {limit}", involves=period
             )
     if keys.prefetch and keys.exchanges_in_background:
-        problem = "ad-psgd exchanges parameters beside all steps anyway"
+        problem = (
+            "has no effect with ad-psgd, which always exchanges parameters in the"
+            " background"
+        )
         key, exchange = f"{section}.prefetch", (f"{section}.exchange",)
-        yield Fault(key, problem, "leave it out", involves=exchange)
+        yield Fault(key, problem, "remove it", involves=exchange)
     if count % (keys.groups or 1):
-        problem = f"{keys.groups} groups do not divide {count} workers"
-        remedy = f"a divisor of {count}"
+        problem = f"{count} workers are not divisible into {keys.groups} groups"
+        remedy = f"use a divisor of {count}"
         involved = (_WORKERS, "parallelism.data")
         yield Fault(f"{section}.groups", problem, remedy, involves=involved)
     if keys.global_period > 1 and keys.groups is None:
-        problem = "there are no groups to take the means between"
-        remedy = f"write {section}.groups, or a longer period"
+        problem = "applies only to hierarchical local SGD, but groups is not set"
+        remedy = f"set {section}.groups, or use a longer period instead"
         yield Fault(f"{section}.global_period", problem, remedy, involves=period)
     if keys.fragments > keys.period:
-        problem = f"{keys.fragments} fragments in {keys.period} steps"
+        problem = (
+            f"{keys.fragments} fragments exceed the synchronization period of"
+            f" {keys.period} steps"
+        )
         yield Fault(
-            f"{section}.fragments", problem, f"at most {keys.period}", involves=period
+            f"{section}.fragments",
+            problem,
+            f"use at most {keys.period}",
+            involves=period,
         )

@@ -1,4 +1,4 @@
-"""Whether tokens and experts come out even over the devices that divide them."""
+"""Validates context and expert parallelism."""
 
 from __future__ import annotations
 
@@ -26,31 +26,39 @@ def context_faults(
         return
     if not has_flash(model):
         if has_attention(model):
-            problem = f"{context} devices cannot divide the stored scores of attention"
-            remedy = 'write attention = "flash" in [model]'
+            problem = (
+                f"context parallelism (context = {context}) requires FlashAttention"
+            )
+            remedy = 'set attention = "flash" in [model]'
         else:
-            problem = f"{model.name} has no attention that {context} devices can divide"
-            remedy = "leave context out, or write context = 1"
+            problem = (
+                f"context parallelism (context = {context}) requires attention layers,"
+                f" and {model.name} has none"
+            )
+            remedy = "remove context, or set it to 1"
         yield Fault(key, problem, remedy, involves=("model.attention", *_MODEL))
         return
     if state := _state_layer(model):
-        problem = f"{state} of {model.name} carries a state from token to token"
-        remedy = "leave context out: tensor ranks can divide its heads"
+        problem = (
+            "context parallelism is not supported for the recurrent (state-space or"
+            f" linear-attention) layer {state} of {model.name}"
+        )
+        remedy = "remove context, and use tensor parallelism instead"
         yield Fault(key, problem, remedy, involves=_MODEL)
         return
     tokens = model.tokens_per_sample
     per_rank = 2 if parallelism.context_balanced and model.attention == "causal" else 1
-    wanted = f"{per_rank} x {context} pieces" if per_rank > 1 else f"{context} pieces"
+    wanted = f"{per_rank} x {context} chunks" if per_rank > 1 else f"{context} chunks"
     if parallelism.sequence:
-        wanted += f" for {parallelism.tensor} tensor ranks"
+        wanted += f" with sequence parallelism across {parallelism.tensor} TP ranks"
         per_rank = lcm(per_rank, parallelism.tensor)
     if tokens % (per_rank * context):
         pieces = gcd(tokens // gcd(tokens, per_rank), _replicas(parallelism, devices))
         near = nearest_divisor(pieces, context)
-        remedy = f"context = {near} would fit"
+        remedy = f"try context = {near}"
         if tokens % per_rank:
-            remedy = f"the sequence length has to be a multiple of {per_rank * context}"
-        problem = f"{tokens} tokens of a sample are not {wanted}"
+            remedy = f"the sequence length must be a multiple of {per_rank * context}"
+        problem = f"sequence length {tokens} does not split evenly into {wanted}"
         involves = ("model.sequence_length", *_MODEL)
         yield Fault(key, problem, remedy, involves=involves)
 
@@ -73,8 +81,11 @@ def expert_faults(
     """Reasons why experts cannot be divided over devices, or not be so uneven."""
     expert, load = parallelism.expert, parallelism.expert_imbalance
     if load > expert:
-        problem = f"one of {expert} devices has at most {expert} times the mean rows"
-        remedy = f"at most {expert}, or a larger expert"
+        problem = (
+            f"with EP size {expert}, a rank can receive at most {expert} times the mean"
+            " token load"
+        )
+        remedy = f"use at most {expert}, or increase expert"
         involves = ("parallelism.expert",)
         key = "parallelism.expert_imbalance"
         yield Fault(key, f"{problem}, got {load:g}", remedy, involves=involves)
@@ -84,13 +95,18 @@ def expert_faults(
         return
     key, count = "parallelism.expert", num_experts(model)
     if not count:
-        problem = f"{model.name} has no experts that {expert} devices can divide"
-        remedy = "leave expert out, or write expert = 1"
+        problem = (
+            f"expert parallelism (expert = {expert}) requires an MoE model, and"
+            f" {model.name} has no experts"
+        )
+        remedy = "remove expert, or set it to 1"
         yield Fault(key, problem, remedy, involves=("model.experts", *_MODEL))
     elif count % expert:
-        problem = f"{expert} devices do not divide {count} experts of {model.name}"
+        problem = (
+            f"the {count} experts of {model.name} are not divisible by EP size {expert}"
+        )
         common = gcd(count, _replicas(parallelism, devices))
-        remedy = f"expert = {nearest_divisor(common, expert)} would fit"
+        remedy = f"try expert = {nearest_divisor(common, expert)}"
         yield Fault(key, problem, remedy, involves=("model.experts", *_MODEL))
 
 
@@ -99,28 +115,35 @@ def _whole_expert_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     key, expert_tensor = "parallelism.expert_tensor", parallelism.expert_tensor
     tensor = parallelism.tensor
     if expert_tensor not in {None, 1, tensor}:
-        problem = f"{expert_tensor} of {tensor} tensor ranks cannot divide each expert"
-        remedy = f"write 1, or {tensor}, which is the default"
+        problem = (
+            f"the expert TP size must be 1 or equal to TP size {tensor}, got"
+            f" {expert_tensor}"
+        )
+        remedy = f"use 1 or {tensor} (the default)"
         yield Fault(key, problem, remedy, involves=("parallelism.tensor",))
     if not parallelism.has_whole_experts:
         return
     if not parallelism.sequence:
-        problem = "each tensor rank has all tokens, and would send them as often"
-        remedy = "write sequence = true, or leave expert_tensor out"
+        problem = (
+            "expert_tensor = 1 requires sequence parallelism, or every TP rank would"
+            " dispatch the same tokens"
+        )
+        remedy = "set sequence = true, or remove expert_tensor"
         yield Fault(key, problem, remedy, involves=("parallelism.sequence",))
     if parallelism.expert % tensor:
         problem = (
-            f"{tensor} tensor ranks are not all among {parallelism.expert} devices"
+            f"with expert_tensor = 1, EP size {parallelism.expert} must be"
+            f" divisible by TP size {tensor}"
         )
-        remedy = f"write an expert that is a multiple of {tensor}"
+        remedy = f"set expert to a multiple of {tensor}"
         yield Fault(key, problem, remedy, involves=("parallelism.expert",))
     for index, rule in enumerate(parallelism.layers):
         if rule.expert:
-            problem = "experts that tensor ranks divide cannot be on every device too"
+            problem = "per-layer expert = 1 cannot be combined with expert_tensor = 1"
             yield Fault(
                 f"parallelism.layers[{index}].expert",
                 problem,
-                "leave one of the two out",
+                "remove one of them",
             )
 
 
@@ -130,15 +153,24 @@ def _neighbour_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     if expert % neighbours:
         yield Fault(
             "parallelism.expert_neighbours",
-            f"groups of {neighbours} do not divide {expert} expert devices",
-            f"expert_neighbours = {nearest_divisor(expert, neighbours)} would fit",
+            (
+                f"EP size {expert} is not divisible by the dispatch group size"
+                f" {neighbours}"
+            ),
+            f"try expert_neighbours = {nearest_divisor(expert, neighbours)}",
             involves=("parallelism.expert",),
         )
     if parallelism.expert_nodes is not None and neighbours == 1:
         yield Fault(
             "parallelism.expert_nodes",
-            "tokens go to each expert by itself, so that no groups limit them",
-            "write expert_neighbours, such as the devices of a node, or leave it out",
+            (
+                "node-limited routing requires hierarchical dispatch, but"
+                " expert_neighbours = 1"
+            ),
+            (
+                "set expert_neighbours, usually to the GPUs per node, or remove"
+                " expert_nodes"
+            ),
             involves=("parallelism.expert_neighbours",),
         )
 

@@ -1,1 +1,1 @@
-"""What a plan may say: its tables as records, a file each."""
+"""The tables of a plan, as pydantic models."""

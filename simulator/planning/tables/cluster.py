@@ -1,8 +1,7 @@
-"""The tables of a plan that describe the machine: nodes, and what joins them.
+"""`[cluster]` and its subtables: nodes, interconnects and stragglers.
 
-A family's parameters stand in `[cluster.network]` beside its name; which of them it
-takes, and what follows from the nodes where one is left out, is in
-`plans/graph_defaults.py`.
+The parameters of all topologies share `[cluster.network]`. Their defaults, derived from
+the node count, are in `planning/graph_defaults.py`.
 """
 
 from __future__ import annotations
@@ -44,236 +43,252 @@ _Oversubscription = Annotated[float, Field(gt=0, le=MAX_DEVICES)]
 
 
 class DegradedSection(Section):
-    """A cable that gives less than it should, both ways."""
+    """A full-duplex link that runs below its nominal bandwidth."""
 
     link: Annotated[Cable, Ends()] = Field(
-        description="Its two ends, by label or number.",
+        description="The two endpoints of the link, by label or index.",
         examples=[["host 3", "host 4"]],
     )
     factor: _Ratio = Field(
-        description="Of its bandwidth that is left, up to 1.", examples=[0.5]
+        description="Fraction of the nominal bandwidth that remains.", examples=[0.5]
     )
 
 
 class NetworkSection(Section):
-    """What joins the nodes."""
+    """The inter-node network."""
 
     topology: Topology = Field(
         default="switch",
-        description="A family of graphs (`simulate list topologies`); `switch` is a"
-        " non-blocking switch on which nothing is shared.",
+        description="Network topology (`simulate list topologies`). `switch` is an"
+        " ideal non-blocking switch with no shared links.",
     )
     link: str = Field(
-        description="Link of one adapter (`simulate list links`).",
+        description="Link type of each NIC (`simulate list links`).",
         examples=["infiniband-hdr"],
         json_schema_extra={"catalogue": "links"},
     )
-    adapters_per_node: Degree = Field(
-        default=1, description="Network adapters of a node."
-    )
+    adapters_per_node: Degree = Field(default=1, description="NICs per node.")
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
-        description="Of one adapter and direction; replaces the link's own.",
+        description="Bandwidth of one NIC in one direction. Default: the link type's"
+        " bandwidth.",
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
-        default=None, description="Of an empty message; replaces the link's own."
+        default=None,
+        description="Latency of a zero-byte message. Default: the link type's latency.",
     )
     hop_latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
         default=0.0,
-        description="What each link on the way adds to a message's latency.",
+        description="Additional latency per hop.",
         json_schema_extra={"default": "0 s"},
     )
     routing: Routing | None = Field(
         default=None,
-        description="Which paths are taken; left out, what such hardware does:"
-        " dimension-order on grids, up-down on tiers, else shortest.",
+        description="Routing algorithm. Default: dimension-order on a torus or mesh,"
+        " up-down on tiered topologies, and shortest path otherwise.",
     )
     multipath: Multipath = Field(
         default="split",
-        description="How equal paths are used: split evenly, one by a hash of the"
-        " pair (ECMP), or one.",
+        description="How traffic uses equal-cost paths: split evenly, hashed by source"
+        " and destination (ECMP), or sent over a single path.",
     )
     shape: Annotated[tuple[Degree, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=1,
         max_length=20,
-        description="Nodes along each dimension (torus, mesh).",
+        description="Number of nodes along each dimension (torus, mesh).",
         examples=[[4, 4]],
     )
     dimension: Degree | None = Field(
-        default=None, description="Dimensions of a hypercube."
+        default=None, description="Number of dimensions (hypercube)."
     )
     k: Degree | None = Field(
-        default=None, description="Ports of a switch, even (fat-tree)."
+        default=None, description="Ports per switch; must be even (fat-tree)."
     )
     leaves: Degree | None = Field(
-        default=None, description="Switches with nodes (leaf-spine)."
+        default=None, description="Number of leaf switches (leaf-spine)."
     )
     hosts_per_leaf: Degree | None = Field(
-        default=None, description="Nodes on each leaf (leaf-spine, clos)."
+        default=None, description="Nodes per leaf switch (leaf-spine, clos)."
     )
     spines: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None, description="Switches above the leaves (leaf-spine, rails)."
+        default=None,
+        description="Number of spine switches (leaf-spine, rail-optimized).",
     )
-    pods: Degree | None = Field(
-        default=None, description="Groups of leaves and spines (clos)."
-    )
+    pods: Degree | None = Field(default=None, description="Number of pods (clos).")
     leaves_per_pod: Degree | None = Field(
-        default=None, description="Switches with nodes in a pod (clos)."
+        default=None, description="Leaf switches per pod (clos)."
     )
     spines_per_pod: Degree | None = Field(
-        default=None, description="Switches above the leaves of a pod (clos)."
+        default=None, description="Spine switches per pod (clos)."
     )
     cores_per_spine: Degree | None = Field(
-        default=None, description="Cores above each spine, shared by pods (clos)."
+        default=None,
+        description="Core switches above each spine switch, shared by all pods (clos).",
     )
     oversubscription: _Oversubscription | None = Field(
         default=None,
-        description="Downlink ÷ uplink of a leaf (leaf-spine, clos, rails).",
+        description="Downlink bandwidth ÷ uplink bandwidth of a leaf switch"
+        " (leaf-spine, clos, rail-optimized).",
     )
     core_oversubscription: _Oversubscription | None = Field(
-        default=None, description="Downlink ÷ uplink of a spine (clos)."
+        default=None,
+        description="Downlink bandwidth ÷ uplink bandwidth of a spine switch (clos).",
     )
     groups: Degree | None = Field(
-        default=None, description="Of servers, each with a leaf a rail (rails)."
+        default=None,
+        description="Number of node groups; each group has one leaf switch per rail"
+        " (rail-optimized).",
     )
-    a: Degree | None = Field(
-        default=None, description="Routers in a group (dragonfly)."
-    )
+    a: Degree | None = Field(default=None, description="Routers per group (dragonfly).")
     h: Degree | None = Field(
-        default=None, description="Global ports of a router (dragonfly)."
+        default=None, description="Global links per router (dragonfly)."
     )
-    p: Degree | None = Field(default=None, description="Nodes on a router (dragonfly).")
-    g: Degree | None = Field(default=None, description="Groups (dragonfly).")
+    p: Degree | None = Field(default=None, description="Nodes per router (dragonfly).")
+    g: Degree | None = Field(default=None, description="Number of groups (dragonfly).")
     probability: _Ratio | None = Field(
-        default=None, description="That two nodes are joined (random)."
+        default=None,
+        description="Probability that a link connects two given nodes (random).",
     )
     degree: Degree | None = Field(
-        default=None, description="Cables of each node (random, random-regular)."
+        default=None, description="Links per node (random, random-regular)."
     )
     seed: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None, description="Of the sample (random, random-regular)."
+        default=None,
+        description="Random seed for generating the graph (random, random-regular).",
     )
     file: str | None = Field(
         default=None,
-        description="Graph in a .json (NetworkX node-link) or .graphml file, relative"
-        " to the plan's folder (file). A node may say kind, host or switch; an edge,"
-        " bandwidth and latency, as text with a unit.",
+        description="Path of a .json (NetworkX node-link) or .graphml graph, relative"
+        " to the plan (topology = file). A vertex may set kind to host or switch. An"
+        " edge may set bandwidth and latency, as strings with a unit.",
     )
     failed: Annotated[tuple[Annotated[Cable, Ends()], ...], Field(strict=False)] = (
         Field(
             default=(),
             max_length=_MAX_LISTED,
-            description="Cables that carry nothing, each by its two ends.",
+            description="Failed links, each given by its two endpoints.",
             examples=[[["host 3", "host 4"]]],
         )
     )
     degraded: Annotated[tuple[DegradedSection, ...], Field(strict=False)] = Field(
         default=(),
         max_length=_MAX_LISTED,
-        description="Cables that give less: { link = [...], factor = 0.5 }.",
+        description="Links with reduced bandwidth: { link = [...], factor = 0.5 }.",
     )
 
 
 class NodeSection(Section):
-    """What joins the devices inside a node."""
+    """The interconnect between the GPUs of one node."""
 
     topology: NodeTopology = Field(
         default="switch",
-        description="Graph inside a node (`simulate list topologies`); `switch` is"
-        " non-blocking.",
+        description="Intra-node topology (`simulate list topologies`). `switch` is a"
+        " non-blocking switch, such as NVSwitch.",
     )
     pcie: str | None = Field(
         default=None,
-        description="Link of a device to its PCIe switch, over which it reaches the"
-        " adapters; on a switch without it, adapters are on that switch.",
+        description="Link type between a GPU and its PCIe switch, over which it reaches"
+        " the NICs. If topology = switch and this is unset, the NICs attach directly to"
+        " that switch.",
         json_schema_extra={"catalogue": "links"},
     )
     bridge: str | None = Field(
         default=None,
-        description="Link of a PCIe switch to its host bridge; left out, a device's.",
+        description="Link type between a PCIe switch and its host bridge. Default: the"
+        " same as `pcie`.",
         json_schema_extra={"catalogue": "links"},
     )
     socket: str | None = Field(
         default=None,
-        description="Link between the sockets; left out, as that to the bridge.",
+        description="Link type between CPU sockets. Default: the same as `bridge`.",
         json_schema_extra={"catalogue": "links"},
     )
     switches: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None, description="PCIe switches; 0 puts devices on the host bridges."
+        default=None,
+        description="Number of PCIe switches; 0 attaches the GPUs directly to the host"
+        " bridges.",
     )
     links: Degree | None = Field(
-        default=None, description="Of a device to others: 6 or 4 (hybrid-cube-mesh)."
+        default=None, description="NVLinks per GPU: 6 or 4 (hybrid-cube-mesh)."
     )
     adapters_on: AdaptersOn | None = Field(
-        default=None, description="What adapters hang on: a PCIe switch, or a socket."
+        default=None,
+        description="Where the NICs attach: to a PCIe switch or to a CPU socket.",
     )
 
 
 class BackgroundSection(Section):
-    """Cross traffic on the same network: a flow, or another job."""
+    """Background traffic on the same network: a single flow or another job."""
 
     from_: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None, alias="from", description="Node that sends, from 0."
+        default=None,
+        alias="from",
+        description="Source node of the flow, counted from 0.",
     )
     to: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None, description="Node that receives, from 0."
+        default=None, description="Destination node of the flow, counted from 0."
     )
     rate: Annotated[float | None, Quantity("B/s")] = Field(
-        default=None, description="Of a steady flow, at most."
+        default=None, description="Maximum rate of a continuous flow."
     )
     size: Annotated[float | None, Quantity("B")] = Field(
-        default=None, description="Of a message that is sent again and again."
+        default=None, description="Message size of a periodic flow."
     )
     period: Annotated[float | None, Quantity("s")] = Field(
-        default=None, description="From one message to the next, at least 10 us."
+        default=None,
+        description="Interval between the messages of a periodic flow; at least 10 us.",
     )
     plan: str | None = Field(
         default=None,
-        description="Plan of another job, relative to this plan's folder.",
+        description="Path of the other job's plan, relative to this plan.",
     )
     first_node: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
         default=None,
-        description="First of the other job's nodes, from 0; all of them free.",
+        description="Index of the other job's first node. Its nodes must not overlap"
+        " those of any other job.",
         json_schema_extra=without_default,
     )
 
 
 class StragglerSection(Section):
-    """Nodes that are slower than the others, or have other devices."""
+    """Nodes that are slower than the rest or have a different GPU type."""
 
     nodes: tuple[Annotated[int, Field(ge=0, le=MAX_DEVICES)], ...] | None = Field(
         default=None,
         strict=False,
         min_length=1,
-        description="Their numbers, from 0.",
+        description="Indices of these nodes, counted from 0.",
         examples=[[3]],
     )
     share: _Ratio | None = Field(
         default=None,
-        description="Of all nodes, if their numbers do not matter; at least one.",
+        description="Fraction of all nodes that are stragglers (at least one node),"
+        " instead of `nodes`.",
         examples=[0.03125],
     )
     slowdown: Annotated[float, Field(ge=1, le=MAX_DEVICES)] = Field(
         default=1.0,
-        description="Time of their steps over that of the others, messages apart.",
+        description="Step time of these nodes relative to a normal node, excluding"
+        " communication.",
     )
     device: str | None = Field(
         default=None,
-        description="Accelerator that they have instead (`simulate list devices`).",
+        description="GPU type of these nodes (`simulate list devices`). Default:"
+        " `cluster.device`.",
         json_schema_extra={"catalogue": "devices"},
     )
 
 
 class PauseSection(Section):
-    """Pauses that come to every node at random, such as those of its host."""
+    """Random stalls that affect each node, such as host-side pauses."""
 
     every: Annotated[float, Quantity("s")] = Field(
-        description="From one pause of a node to its next, on average.",
+        description="Mean interval between two pauses of one node.",
         examples=["10 min"],
     )
     lasts: Annotated[float, Quantity("s")] = Field(
-        description="Of each pause.", examples=["2 s"]
+        description="Duration of each pause.", examples=["2 s"]
     )
 
 
@@ -281,92 +296,93 @@ class ClusterSection(SettledSection):
     """The hardware that the plan runs on."""
 
     device: str = Field(
-        description="The accelerator (`simulate list devices`), or a file with"
-        " a data sheet or from `simulate calibrate`, relative to this plan's folder.",
+        description="GPU or other accelerator (`simulate list devices`), or the path of"
+        " a device file (a data sheet or the output of `simulate calibrate`), relative"
+        " to the plan.",
         examples=["a100-sxm4-80gb"],
         json_schema_extra={"catalogue": "devices"},
     )
-    nodes: Degree = Field(default=1, description="Hosts.")
-    devices_per_node: Degree = Field(default=1, description="Accelerators in a host.")
+    nodes: Degree = Field(default=1, description="Number of nodes.")
+    devices_per_node: Degree = Field(default=1, description="GPUs per node.")
     cores: Degree | None = Field(
         default=None,
-        description="Cores, or multiprocessors, of each device that compute; left out,"
-        " all.",
+        description="Number of CPU cores or SMs of each device that are used for"
+        " compute. Default: all.",
     )
     fabric: str | None = Field(
         default=None,
-        description="Link between the devices of a node (`simulate list links`);"
-        " left out, that which nodes of the device usually have.",
+        description="Link type between the GPUs of a node, such as NVLink (`simulate"
+        " list links`). Default: the usual interconnect of this GPU.",
         json_schema_extra={"catalogue": "links"},
     )
     topology_file: str | None = Field(
         default=None,
-        description="What is inside each node, as `nvidia-smi topo -m` prints it or"
-        " NCCL writes it to NCCL_TOPO_DUMP_FILE, relative to this plan's folder;"
-        " devices, adapters and links that the plan leaves out are those of the file.",
+        description="Path of a node description, relative to the plan: the output of"
+        " `nvidia-smi topo -m` or an NCCL_TOPO_DUMP_FILE. It supplies the GPU count,"
+        " NIC count and links that the plan does not set.",
         examples=["topo.txt"],
     )
     node: NodeSection | None = Field(
         default=None,
-        description="Graph inside a node; left out, a non-blocking switch.",
+        description="Intra-node topology. Default: a non-blocking switch.",
     )
     network: NetworkSection | None = Field(
         default=None,
-        description="Link between nodes; left out, a switch and the adapters that"
-        " nodes of the device usually have.",
+        description="Inter-node network. Default: a non-blocking switch, with the usual"
+        " NICs of nodes with this GPU.",
     )
     stragglers: Annotated[tuple[StragglerSection, ...], Field(strict=False)] = Field(
         default=(),
         max_length=_MAX_LISTED,
-        description="Nodes that are unlike the others.",
+        description="Nodes that are slower than the rest or have a different GPU type.",
     )
     jitter: Annotated[float, Field(ge=0, le=10)] = Field(
         default=0.0,
-        description="Standard deviation of the times that a node needs for the same"
-        " step, over their mean (log-normal).",
+        description="Random step-to-step variation of each node's step time: standard"
+        " deviation ÷ mean (log-normal).",
     )
     pauses: PauseSection | None = Field(
-        default=None, description="Pauses at random; left out, there are none."
+        default=None, description="Random stalls of each node. Default: none."
     )
     read_rate: Annotated[float, Field(gt=0, allow_inf_nan=False)] | None = Field(
         default=None,
-        description="Samples that a node reads and decodes in a second, beside its"
-        " steps; left out, no step waits for them.",
+        description="Data loader throughput per node, in samples per second; loading"
+        " overlaps with training. Default: data loading is never the bottleneck.",
     )
     switch_sums: bool = Field(
         default=True,
-        description="Whether switches inside a node may add what devices send (NVLS);"
-        " false where a cluster sets NCCL_NVLS_ENABLE=0.",
+        description="Whether NCCL may use in-switch reduction within a node (NVLS). Set"
+        " false for NCCL_NVLS_ENABLE=0.",
     )
     peer_to_peer: bool | None = Field(
         default=None,
-        description="Whether devices of a node reach each other's memory; false where"
-        " NCCL_P2P_DISABLE=1 is set, so that they exchange through their host's. Left"
-        " out, what the device can: GeForce cards since 2018 cannot over PCIe.",
+        description="Whether the GPUs of a node have peer-to-peer access. Set false for"
+        " NCCL_P2P_DISABLE=1, which stages transfers through host memory. Default: what"
+        " the GPU supports; GeForce cards since 2018 have no P2P over PCIe.",
     )
     backend: Literal["open-mpi", "mpich"] | None = Field(
         default=None,
-        description="Library that runs collectives, which chooses their algorithms;"
-        " left out, that of the devices: NCCL, RCCL or gloo. Between GPUs, MPI copies"
-        " to hosts and adds there, as Horovod does that was built without NCCL.",
+        description="MPI library that runs the collectives and selects their"
+        " algorithms. MPI reduces GPU tensors on the host, as Horovod does when built"
+        " without NCCL. Default: the device's own backend (NCCL, RCCL or Gloo).",
     )
     shared_cores: Degree | None = Field(
         default=None,
-        description="Cores of one machine on which all devices are threads, so that"
-        " more kernels at once than cores take turns, and lack what messages need"
-        " where a profile says it (event engine); left out, a device shares nothing of"
-        " what it computes with.",
+        description="Number of CPU cores shared by all ranks when they run on one"
+        " machine (event engine). Kernels are time-sliced when they outnumber the"
+        " cores, and compete with communication if the profile gives its CPU cost."
+        " Default: each device has its own compute resources.",
     )
     background: Annotated[tuple[BackgroundSection, ...], Field(strict=False)] = Field(
         default=(),
         max_length=_MAX_LISTED,
-        description="Cross traffic on the same network.",
+        description="Background traffic on the same network.",
     )
     profile: str | None = Field(
         default=None,
-        description="Measured constants to price with (`simulate list profiles`), or"
-        " a file of `simulate calibrate`, relative to this plan's folder;"
-        " left out, those of the device.",
+        description="Calibration profile (`simulate list profiles`), or the path of a"
+        " file written by `simulate calibrate`, relative to the plan. Default: the"
+        " device's profile.",
         json_schema_extra={"catalogue": "profiles"},
     )
 

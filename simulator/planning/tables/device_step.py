@@ -1,4 +1,4 @@
-"""A measured step of one device, which a plan may give to set its kernels' pace."""
+"""`[device_step]`: a measured single-GPU step that calibrates kernel times."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from rehearsal.simulator.planning.tables.value_types import Quantity
 
 
 class DeviceStepSection(Section):
-    """A step of one device alone, as measured: its micro-batches and an update."""
+    """A measured single-GPU step, which calibrates the compute time."""
 
     time: Annotated[float, Quantity("s")] = Field(
-        description="Of a step of batch.micro samples on one device of the cluster,"
-        " nothing else running; kernels keep their shares of it, and the host's part"
-        " is in them.",
+        description="Measured time of one optimizer step on a single, otherwise idle"
+        " GPU with micro-batch size `batch.micro`. Estimated kernel times are scaled to"
+        " match it, so they include host overhead.",
         examples=["285.7 ms"],
     )
     micro_batches: Dimension = Field(
         default=1,
-        description="Micro-batches of batch.micro samples in the measured step, whose"
-        " gradients were summed before its one update.",
+        description="Gradient accumulation steps (micro-batches of size `batch.micro`)"
+        " in the measured step.",
     )
     crowding: Annotated[float, Quantity("1")] = Field(
         default=1.0,
-        description="Time of kernels while the other devices of the node work, over"
-        " that alone: devices that share a board's power or a host's threads.",
+        description="Kernel slowdown factor when all GPUs of the node are busy, for"
+        " example because they share a power budget or host threads.",
         json_schema_extra={"default": "1"},
     )

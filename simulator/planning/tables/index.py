@@ -1,6 +1,6 @@
-"""The tables of a plan file, as frozen records: what each key means, and its limits.
+"""Index of all plan tables and keys, and the smaller tables.
 
-Here stands what one key may hold; how keys have to fit together is in `plans/rules`.
+The tables validate single keys; rules across keys are in `planning/rules`.
 Attribute names are TOML keys, except `BatchSection.global_`, whose key is `global`.
 """
 
@@ -81,80 +81,86 @@ _HIGHEST_MFU = 10.0
 
 
 class BatchSection(Section):
-    """How many samples an optimizer step consumes, and in what portions."""
+    """Global batch size and micro-batch size, in samples (sequences)."""
 
     global_: Dimension = Field(
         alias="global",
-        description="Samples of one optimizer step over all replicas, B.",
+        description="Global batch size: samples per optimizer step, across all"
+        " data-parallel ranks.",
         examples=[1536],
     )
     micro: Dimension = Field(
         default=DERIVED,
-        description="Samples a replica processes at once, b; left out, the fastest"
-        " size that fits in memory and leaves four micro-batches per pipeline rank"
-        " (the largest, if that needs under 16 GiB).",
+        description="Micro-batch size: samples per forward pass on each data-parallel"
+        " rank. Default: the fastest size that fits in memory and leaves at least four"
+        " micro-batches per pipeline rank (the largest such size if it needs less than"
+        " 16 GiB).",
         examples=[2],
         json_schema_extra=without_default,
     )
 
 
 class ExpectSection(Section):
-    """Bounds that the prediction has to keep; the exit code is 4 if one breaks."""
+    """Assertions on the prediction. The exit code is 4 if one fails."""
 
     step_time: Annotated[Threshold | None, Bound("s")] = Field(
-        default=None, description="Of one optimizer step."
+        default=None, description="Bound on the time per optimizer step."
     )
     memory_peak: Annotated[Threshold | None, Bound("B")] = Field(
-        default=None, description="On the fullest device."
+        default=None, description="Bound on the peak memory per GPU."
     )
     mfu: Annotated[Threshold | None, Bound("1", most=_HIGHEST_MFU)] = Field(
-        default=None, description="Model FLOP/s utilisation, from 0 to 1."
+        default=None,
+        description="Bound on the model FLOPs utilization (MFU), from 0 to 1.",
     )
     samples_per_s: Annotated[Threshold | None, Bound("1")] = Field(
-        default=None, description="Throughput in samples a second."
+        default=None, description="Bound on the total throughput in samples per second."
     )
     tokens_per_s: Annotated[Threshold | None, Bound("1")] = Field(
-        default=None, description="Throughput in tokens a second."
+        default=None, description="Bound on the total throughput in tokens per second."
     )
 
 
 class CollectiveSection(Section):
-    """One collective by itself, as a benchmark of the network runs it."""
+    """A benchmark of a single collective, as in nccl-tests."""
 
     pattern: str = Field(
-        description="What it does, such as all-reduce; several in a row are joined"
-        " by ' + '.",
+        description="Collective operation, such as all-reduce. Join consecutive"
+        " operations with ' + '.",
         examples=["all-reduce", "reduce + broadcast"],
     )
     size: Annotated[float, Quantity("B", at_most="1 EiB")] = Field(
-        description="Message in NCCL's convention: the buffer of a rank; of an"
-        " all-gather the whole output, of a reduce-scatter the whole input."
+        description="Message size in NCCL's convention: the buffer of one rank. For"
+        " all-gather it is the full output, and for reduce-scatter the full input."
     )
     algorithm: str = Field(
         default="auto",
-        description="How it becomes messages, one for each pattern, joined by ' + ';"
-        " auto takes the fastest.",
+        description="Algorithm of each operation, joined with ' + '. `auto` selects the"
+        " fastest.",
         examples=["ring", "chain + chain"],
     )
     protocol: str | None = Field(
         default=None,
-        description="The only protocol of the links that it may use, as the profile"
-        " calls it; left out, the fastest.",
+        description="Restricts the collective to one protocol of the calibration"
+        " profile, like NCCL_PROTO. Default: the fastest protocol.",
     )
     ranks: Degree | None = Field(
-        default=None, description="Devices that take part; left out, all."
+        default=None, description="Number of participating ranks. Default: all GPUs."
     )
     servers: Degree | None = Field(
         default=None,
-        description="Servers of a sharded push or pull; left out, one a rank.",
+        description="Number of parameter servers in a sharded push or pull. Default:"
+        " one per rank.",
     )
     calls: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
-        default=1, description="Equal parts of the message, one after the other."
+        default=1,
+        description="Number of consecutive calls into which the message is split"
+        " evenly.",
     )
     ring_order: Annotated[RingOrder, Order()] = Field(
         default="auto",
-        description="Order of the nodes around a ring on a graph: chosen by load, by"
-        " rank, or all node numbers.",
+        description="Order of the nodes in the ring on an explicit topology: `auto`"
+        " (chosen by link load), `rank`, or a list of all node indices.",
     )
 
 

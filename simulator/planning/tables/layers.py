@@ -1,4 +1,4 @@
-"""The table of a plan that says what is done otherwise in some layers."""
+"""`[[parallelism.layers]]`: per-layer overrides."""
 
 from __future__ import annotations
 
@@ -19,78 +19,78 @@ BlockNumbers = Annotated[str, Field(max_length=200)]
 
 
 class LayerSection(Section):
-    """What is done otherwise in the layers of one name, or of several alike."""
+    """Per-layer overrides of `[parallelism]`, selected by layer name or index."""
 
     match: str = Field(
-        description="Names of layers; * stands for any letters, ? for one. Of several"
-        " tables that match a layer, the first that has a key counts.",
+        description="Glob pattern for layer names (* matches any characters, ? one). If"
+        " several entries match a layer, the first that sets a key wins.",
         examples=["fc*"],
     )
     blocks: BlockNumbers | None = Field(
         default=None,
-        description="Of blocks alike, those of these numbers, counted from 0: numbers"
-        " or slices as Python has them; left out, all.",
+        description="Indices of the matching transformer blocks to select, counted from"
+        " 0, as integers or Python slices. Default: all.",
         examples=[":8", "-8:", "::4", "0, 5, 8:16"],
     )
     stage_blocks: BlockNumbers | None = Field(
         default=None,
-        description="The same, counted in each (virtual) stage of the pipeline anew;"
-        " stages that have no such block are left out.",
+        description="Like `blocks`, but counted from 0 within each (virtual) pipeline"
+        " stage. Stages without such a block are skipped.",
         examples=[":2"],
     )
     split: LayerSplit | None = Field(
         default=None,
-        description="What the replicas divide: samples, or the neurons of the dense"
-        " layers at the end (Krizhevsky's hybrid); left out, samples.",
+        description="How data-parallel ranks split these layers: by `samples` (data"
+        " parallelism), or by `neurons` (model parallelism for the final fully"
+        " connected layers, as in Krizhevsky's hybrid). Default: samples.",
     )
     scheme: DenseScheme | None = Field(
         default=None,
-        description="How layers split by neurons get their samples: all of all"
-        " replicas at once, those of one replica after the other, or an equal part of"
-        " each replica's at a time; left out, in turn. Schemes (a), (b) and (c).",
+        description="How layers with split = neurons receive their inputs: the batches"
+        " of all ranks at once, one rank's batch at a time, or an equal slice of every"
+        " rank's batch at a time (Krizhevsky's schemes a, b and c). Default: in-turn.",
     )
     updates: DenseUpdates | None = Field(
         default=None,
-        description="Whether the weights of layers split by neurons change once a"
-        " step, or after each portion of samples; left out, once.",
+        description="Whether layers with split = neurons update their weights once per"
+        " step or after each sub-batch. Default: once.",
     )
     tensor: Literal[1] | None = Field(
         default=None,
-        description="1 where tensor ranks do not divide these layers, and each has them"
-        " whole; left out, they do.",
+        description="Set to 1 to replicate these layers across tensor-parallel ranks"
+        " instead of sharding them.",
     )
     zero: Annotated[int, Field(ge=0, le=3)] | None = Field(
         default=None,
-        description="States of these layers that replicas divide: at most as many as"
-        " of the others; 0 where every replica holds them whole and gradients are"
-        " summed by all-reduce; left out, as in all.",
+        description="ZeRO stage of these layers; at most `parallelism.zero`. 0"
+        " replicates them and all-reduces gradients. Default: `parallelism.zero`.",
     )
     reshard: bool | None = Field(
         default=None,
-        description="Whether gathered parameters of these layers are dropped between"
-        " forward and backward, where zero = 3 (FSDP2's reshard_after_forward); left"
-        " out, as in all.",
+        description="Whether these layers free their all-gathered parameters after the"
+        " forward pass under ZeRO-3 (FSDP2's reshard_after_forward). Default:"
+        " `parallelism.reshard`.",
     )
     context: Literal[1] | None = Field(
         default=None,
-        description="1 where context ranks do not divide the tokens of these blocks:"
-        " each gathers whole samples before them, computes them all, and hands its own"
-        " tokens on; left out, they do.",
+        description="Set to 1 to disable context parallelism in these blocks: each rank"
+        " all-gathers the full sequence, computes all of it, and passes on its own"
+        " shard.",
     )
     context_method: ContextMethod | None = Field(
         default=None,
-        description="How attention in these layers meets the keys and values of other"
-        " devices; left out, as in all.",
+        description="How attention in these layers exchanges keys and values under"
+        " context parallelism. Default: `parallelism.context_method`.",
     )
     expert: Literal[1] | None = Field(
         default=None,
-        description="1 where every device holds all experts of these layers, and no"
-        " token is sent to them; left out, they are divided.",
+        description="Set to 1 to disable expert parallelism in these layers: each GPU"
+        " holds all their experts, and no all-to-all is needed.",
     )
     recompute: Recompute | None = Field(
         default=None,
-        description="Activations of these layers that are computed again in backward;"
-        " left out, as in all.",
+        description="Activation checkpointing mode of these layers. Default:"
+        " `parallelism.recompute`.",
     )
 
     @property

@@ -1,4 +1,4 @@
-"""The table of a plan that says what is trained."""
+"""`[model]`: the architecture and its dimensions."""
 
 from __future__ import annotations
 
@@ -18,160 +18,173 @@ from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY, MAX_LA
 
 
 class ModelSection(Section):
-    """What is trained: a published network, a family, or a file that describes it."""
+    """The model: a catalogue entry, a family with dimensions, or a config.json."""
 
     name: str | None = Field(
         default=None,
-        description="A network of the catalogue (`simulate list models`); the"
-        " dimensions below then override its own.",
+        description="Model from the catalogue (`simulate list models`). Any dimension"
+        " set below overrides the catalogue's value.",
         json_schema_extra={"catalogue": "models"},
     )
     family: Family | None = Field(
-        default=None, description="A family whose dimensions are all given here."
+        default=None,
+        description="Architecture family of a custom model whose dimensions are set in"
+        " this table.",
     )
     file: str | None = Field(
         default=None,
-        description="A transformer's config.json, as Hugging Face keeps it, relative to"
-        " the plan's folder; the dimensions below then override its own.",
+        description="Path of a Hugging Face config.json, relative to the plan. Any"
+        " dimension set below overrides the file's value.",
     )
     layers: Annotated[int, Field(ge=1, le=MAX_LAYERS)] | None = Field(
-        default=None, description="Transformer blocks."
+        default=None, description="Number of transformer layers."
     )
-    hidden: Dimension | None = Field(
-        default=None, description="Width of the residual stream, h."
+    hidden: Dimension | None = Field(default=None, description="Hidden size.")
+    heads: Dimension | None = Field(
+        default=None, description="Number of attention heads."
     )
-    heads: Dimension | None = Field(default=None, description="Attention heads, a.")
     kv_heads: Dimension | None = Field(
-        default=None, description="Key-value heads of grouped-query attention."
+        default=None,
+        description="Number of key-value heads for grouped-query attention (GQA).",
     )
     head_width: Dimension | None = Field(
-        default=None, description="Features of a head; left out, hidden / heads."
+        default=None,
+        description="Dimension of each attention head. Default: hidden / heads.",
     )
     feed_forward: Dimension | None = Field(
-        default=None, description="Inner width of the feed-forward part."
+        default=None, description="Intermediate size of the MLP."
     )
     sequence_length: Dimension | None = Field(
-        default=None, description="Tokens in a sample, s."
+        default=None, description="Sequence length in tokens."
     )
     vocabulary: Dimension | None = Field(
-        default=None, description="Rows of the embedding, as padded for training."
+        default=None, description="Vocabulary size, including any padding."
     )
     attention: Attention | None = Field(
         default=None,
-        description="Attention kernel: materialized scores, or flash; left out, what"
-        " the model was trained with (flash for llama).",
+        description="Attention implementation: `flash` (FlashAttention), or"
+        " `materialized`, which stores the full score matrix. Default: what the model"
+        " was originally trained with (flash for llama).",
     )
     kernels: Kernels | None = Field(
         default=None,
-        description="Whose kernels do what is between products: a training library's;"
-        " one an operation, as PyTorch has them (eager), but for the norm since 2025"
-        " (fused-norm); those of Hugging Face's models (huggingface), also with the"
-        " residuals, norms and softmax that torch.autocast has in fp32"
-        " (huggingface-autocast); joined by torch.compile (compiled) or XLA (xla); or"
-        " Transformer Engine's (engine). Left out, a library's."
-        " Convolutional networks have eager, fused-norm (cuDNN's batch normalisation"
-        " with ReLU and residual), fused-statistics (the convolution before sums for"
-        " it, too) and compiled; left out, fused-norm in 16 bits, or else eager, as"
-        " with framework = torch."
-        " Recurrent ones have library (a fused cell, layer after layer) and eager (a"
-        " kernel an operation); left out, cuDNN's, which run steps of several layers at"
-        " once. Recommendation models have library (all pairs of vectors in one kernel,"
-        " as NVIDIA has it); left out, general products.",
+        description="Implementation of the non-GEMM kernels (norms, activations, RoPE)."
+        " Transformers: `library` (a training library's fused kernels, the default),"
+        " `eager` (one PyTorch kernel per operator), `fused-norm` (eager with the fused"
+        " norm of PyTorch since 2025), `huggingface`, `huggingface-autocast`"
+        " (residuals, norms and softmax in fp32, as under torch.autocast), `compiled`"
+        " (torch.compile), `xla` or `engine` (Transformer Engine). CNNs: `eager`,"
+        " `fused-norm` (cuDNN batch norm fused with ReLU and the residual),"
+        " `fused-statistics` (the preceding convolution also computes the statistics)"
+        " or `compiled`; the default is fused-norm in 16-bit precision, and eager"
+        " otherwise or with framework = torch. RNNs: `library` (a fused cell, one layer"
+        " at a time) or `eager`; the default is cuDNN, which overlaps the time steps of"
+        " several layers. Recommendation models: `library` (NVIDIA's fused interaction"
+        " kernel); the default is generic GEMMs.",
     )
     fused_loss: bool | None = Field(
         default=None,
-        description="Whether one kernel makes the loss and the gradient of the logits,"
-        " in their place; left out, in Transformer Engine only.",
+        description="Whether a fused cross-entropy kernel computes the loss and"
+        " overwrites the logits with their gradient. Default: only with Transformer"
+        " Engine.",
     )
     loss_chunks: Dimension | None = Field(
         default=None,
-        description="Parts of the tokens for which logits, loss and their gradients are"
-        " made one after another (torchtitan since 2026, 8); left out, one.",
+        description="Number of token chunks for chunked cross-entropy, which computes"
+        " the logits, loss and gradients one chunk at a time (torchtitan uses 8 since"
+        " 2026). Default: 1.",
         examples=[8],
     )
     loss_metrics: DimensionOrNone | None = Field(
         default=None,
-        description="Times that metrics compute the loss again in a training step, from"
-        " the same logits and without gradients, as torch's cross_entropy does; left"
-        " out, none.",
+        description="Number of extra cross-entropy evaluations per training step for"
+        " metrics, on the same logits and without gradients. Default: 0.",
         examples=[2],
     )
     dropout: bool | None = Field(
         default=None,
-        description="Whether blocks drop activations at random; left out, as the"
-        " family was trained (gpt and bert do).",
+        description="Whether the transformer layers apply dropout. Default: as the"
+        " family was originally trained (true for gpt and bert).",
     )
     padding_mask: bool | None = Field(
         default=None,
-        description="Whether attention masks the padding of samples, where a token sees"
-        " all others; left out, it does; vision transformers, whose samples have no"
-        " padding, do not.",
+        description="Whether bidirectional attention applies a padding mask. Default:"
+        " true, except for vision transformers, whose inputs have no padding.",
     )
     experts: Dimension | None = Field(
         default=None,
-        description="Experts of a block, instead of one feed-forward part.",
+        description="Number of routed experts per mixture-of-experts (MoE) layer.",
     )
     top_k: Dimension | None = Field(
-        default=None, description="Experts that a token uses."
+        default=None, description="Number of experts that each token is routed to."
     )
     expert_feed_forward: Dimension | None = Field(
         default=None,
-        description="Inner width of one expert; left out, that of the feed-forward.",
+        description="Intermediate size of each expert. Default: `feed_forward`.",
     )
     shared_experts: DimensionOrNone | None = Field(
-        default=None, description="Further experts that every token uses."
+        default=None, description="Number of shared experts, which process every token."
     )
     dense_layers: DimensionOrNone | None = Field(
-        default=None, description="First blocks, which have no experts."
+        default=None,
+        description="Number of initial layers with a dense MLP instead of experts.",
     )
     capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY)] | None = Field(
         default=None,
-        description="Rows that an expert computes, over those at balance; left out, 1.",
+        description="Expert capacity factor: tokens processed per expert, relative to"
+        " perfectly balanced routing. Default: 1.",
         examples=[1.25],
     )
     query_rank: DimensionOrNone | None = Field(
         default=None,
-        description="Latent attention: width of the queries' vector; 0 without one.",
+        description="Multi-head latent attention (MLA): rank of the query compression;"
+        " 0 disables it.",
     )
     kv_rank: Dimension | None = Field(
         default=None,
-        description="Latent attention: width of the keys' and values' vector.",
+        description="Multi-head latent attention (MLA): rank of the key-value"
+        " compression.",
     )
     plain_width: Dimension | None = Field(
         default=None,
-        description="Latent attention: features of a head's key without position.",
+        description="Multi-head latent attention (MLA): query and key dimensions per"
+        " head without RoPE.",
     )
     rotary_width: Dimension | None = Field(
         default=None,
-        description="Latent attention: features of a key that carry the position.",
+        description="Multi-head latent attention (MLA): query and key dimensions per"
+        " head with RoPE.",
     )
     value_width: Dimension | None = Field(
-        default=None, description="Latent attention: features of a head's value."
+        default=None,
+        description="Multi-head latent attention (MLA): value dimensions per head.",
     )
     adapter_rank: Dimension | None = Field(
         default=None,
-        description="Rank of the two narrow matrices beside each of a block's, which"
-        " learn instead of the network (LoRA); left out, all of it learns.",
+        description="LoRA rank. The base weights are frozen, and only the adapters are"
+        " trained. Default: all weights are trained.",
         examples=[16],
     )
     adapter_matrices: Matrices | None = Field(
         default=None,
-        description="Matrices of a block that have adapters: all, or that of queries,"
-        " keys and values, as in NeMo's performance recipes; left out, all.",
+        description="Linear layers that get LoRA adapters: all of them in each"
+        " transformer layer, or only the QKV projection (as in NeMo's performance"
+        " recipes). Default: all.",
     )
     widths: Annotated[tuple[Dimension, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=2,
         max_length=MAX_LAYERS,
-        description="Features of an MLP, from its input to its output.",
+        description="Layer widths of an MLP model, from input to output.",
     )
     image: Dimension | None = Field(
         default=None,
-        description="Height and width of a sample of AlexNet, a VGG or a ResNet.",
+        description="Input height and width in pixels, for AlexNet, VGG and ResNet.",
         examples=[64],
     )
     thinning: Dimension | None = Field(
         default=None,
-        description="By what channels and hidden features of those are divided.",
+        description="Factor by which the channel counts and hidden sizes of AlexNet,"
+        " VGG and ResNet are reduced.",
         examples=[8],
     )

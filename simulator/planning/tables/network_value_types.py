@@ -1,4 +1,4 @@
-"""The kinds of value that only the network's tables hold: names, ends and orders."""
+"""Value types of the network tables: names, link endpoints and ring orders."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ Multipath = Literal["split", "hashed", "one"]
 End = int | str
 Cable = tuple[End, End]
 _CABLE = '["host 3", "host 4"]'
-_ORDERS = "auto, rank, or a list of all node numbers, such as [0, 2, 1, 3]"
+_ORDERS = '"auto", "rank", or a list of all node indices, such as [0, 2, 1, 3]'
 
 
 def _is_number(value: object) -> bool:
@@ -62,8 +62,8 @@ class Ends(Parsed):
             a, b = value
             if all(isinstance(end, str) or _is_number(end) for end in value):
                 return a, b
-        problem = f"takes the two ends of a cable, got {shown(value)}"
-        raise Refusal(problem, f"write {_CABLE}, or the numbers of both")
+        problem = f"expected the two endpoints of a link, got {shown(value)}"
+        raise Refusal(problem, f"write {_CABLE}, or the indices of both")
 
     @override
     def schema(self) -> dict[str, Any]:
@@ -86,9 +86,7 @@ class Order(Parsed):
             return "rank"
         if isinstance(value, list | tuple) and value and all(map(_is_number, value)):
             return tuple(value)
-        raise Refusal(
-            f"takes an order of nodes, got {shown(value)}", f"write {_ORDERS}"
-        )
+        raise Refusal(f"expected a node order, got {shown(value)}", f"write {_ORDERS}")
 
     @override
     def schema(self) -> dict[str, Any]:

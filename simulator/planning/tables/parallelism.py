@@ -1,4 +1,4 @@
-"""The tables of a plan that say how the work is split."""
+"""`[parallelism]`: the parallel layout."""
 
 from __future__ import annotations
 
@@ -30,143 +30,143 @@ _MAX_RULES = 1000
 
 
 class ParallelismSection(Section):
-    """How the work is split: the lengths of the mesh axes, and the pipeline."""
+    """The parallel layout: group sizes, sharding, pipeline and checkpointing."""
 
-    tensor: Degree = Field(
-        default=1, description="Devices that divide each matrix (Megatron), t."
-    )
-    pipeline: Degree = Field(
-        default=1, description="Devices that divide the layers in stages, p."
-    )
+    tensor: Degree = Field(default=1, description="Tensor-parallel (TP) size.")
+    pipeline: Degree = Field(default=1, description="Pipeline-parallel (PP) size.")
     context: Degree = Field(
-        default=1, description="Devices that divide the tokens of each sample, c."
+        default=1,
+        description="Context-parallel (CP) size: the number of GPUs across which each"
+        " sequence is split.",
     )
     data: Degree = Field(
         default=DERIVED,
-        description="Replicas, d; left out, all devices are used:"
-        " devices / (tensor * context * pipeline).",
+        description="Data-parallel (DP) size. Default: GPU count / (tensor * context *"
+        " pipeline).",
         json_schema_extra=without_default,
     )
     expert: Degree = Field(
         default=1,
-        description="Devices that divide the experts, e: neighbours among the"
-        " data * context ones, or, where expert_tensor = 1, among the tensor ones too.",
+        description="Expert-parallel (EP) size. An EP group consists of consecutive DP"
+        " x CP ranks, and includes the TP ranks if expert_tensor = 1.",
     )
     expert_tensor: Degree | None = Field(
         default=None,
-        description="Tensor ranks that divide each expert: all of them if left out; 1"
-        " where experts are whole, and tensor ranks are among the devices that divide"
-        " them (Megatron-Core's expert_tensor_parallel_size).",
+        description="Tensor-parallel size within each expert: either `tensor` (the"
+        " default) or 1. With 1, experts are not sharded and the TP ranks become part"
+        " of the EP group.",
         examples=[1],
     )
     zero: Annotated[int, Field(ge=0, le=3)] = Field(
         default=0,
-        description="States that those devices divide instead of each holding all"
-        " (ZeRO): of the optimizer, 1; gradients too, 2; parameters too, 3, as FSDP."
-        " If batch.micro is left out too, a job that needs over 16 GiB per GPU gets the"
-        " fastest that fits of 0, 3 within each node and 3 across nodes (0 and 1 with a"
-        " pipeline).",
+        description="ZeRO stage. 1 shards the optimizer state across data-parallel"
+        " ranks, 2 also shards gradients, and 3 also shards parameters (FSDP). If this"
+        " and `batch.micro` are both unset and the job needs more than 16 GiB per GPU,"
+        " the fastest layout that fits is chosen: stage 0, stage 3 within each node"
+        " (HSDP) or stage 3 across nodes; with pipeline parallelism, stage 0 or 1.",
     )
     shard: Degree = Field(
         default=DERIVED,
-        description="Devices over which states are divided, s: neighbours among the"
-        " data * context ones; left out, all of those.",
+        description="Size of the ZeRO/FSDP shard group, made of consecutive DP x CP"
+        " ranks. A smaller group gives hybrid sharding (HSDP). Default: all DP x CP"
+        " ranks.",
         json_schema_extra=without_default,
     )
     prefetch: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=1,
-        description="Units (layers) whose parameters are gathered ahead of the one that"
-        " computes, where zero = 3.",
+        description="Number of layers whose parameters ZeRO-3/FSDP all-gathers ahead of"
+        " the layer being computed.",
     )
     reshard: bool = Field(
         default=True,
-        description="Whether gathered parameters are dropped between forward and"
-        " backward, where zero = 3.",
+        description="Whether ZeRO-3/FSDP frees the all-gathered parameters after the"
+        " forward pass and gathers them again for the backward pass.",
     )
     reduce_each: bool | None = Field(
         default=None,
-        description="Whether zero = 2 and 3 reduce gradients in every micro-batch, or"
-        " keep whole ones up to the last; left out, in every one unless there is a"
-        " pipeline.",
+        description="Whether ZeRO-2 and ZeRO-3 reduce-scatter gradients after every"
+        " micro-batch. If false, unsharded gradients accumulate until the last one."
+        " Default: true unless pipeline parallelism is used.",
     )
     gather: Gather = Field(
         default="layer",
-        description="What is gathered, and its gradients reduced, in one message where"
-        " zero = 3: a layer, as FSDP flattens it, or each weight of it by itself, which"
-        " is dropped after every use, that of recomputation included (DeepSpeed).",
+        description="Granularity of ZeRO-3 all-gathers and reduce-scatters: one per"
+        " `layer` (FSDP), or one per `weight` (DeepSpeed), which is freed after every"
+        " use, including recomputation.",
     )
     overlap_gather: bool = Field(
         default=False,
-        description="Whether zero = 1 and 2 gather the updated parameters, bucket by"
-        " bucket, during the next forward, and not after the optimizer.",
+        description="Whether ZeRO-1 and ZeRO-2 overlap the all-gather of updated"
+        " parameters with the next forward pass, bucket by bucket. If false, it runs"
+        " right after the optimizer step.",
     )
     sum_whole: bool = Field(
         default=False,
-        description="Whether zero = 1 and 2 sum whole gradients by all-reduce, of which"
-        " each device then keeps its part (DeepSpeed since 0.12.4), and not by"
+        description="Whether ZeRO-1 and ZeRO-2 all-reduce the full gradients and then"
+        " keep their own shard (DeepSpeed since 0.12.4), instead of using"
         " reduce-scatter.",
     )
     sequence: bool = Field(
         default=False,
-        description="Megatron's sequence parallelism: the tensor ranks also divide"
-        " normalisation and dropout, along the tokens.",
+        description="Megatron sequence parallelism: the TP ranks also shard the norm"
+        " and dropout activations along the sequence.",
     )
     overlap_tensor: bool = Field(
         default=False,
-        description="Whether tensor collectives of the backward pass run beside the"
-        " gradient products that do not need them (Megatron-LM since 2022).",
+        description="Whether TP collectives in the backward pass overlap with the"
+        " gradient GEMMs that do not depend on them (Megatron-LM since 2022).",
     )
     async_tensor: bool = Field(
         default=False,
-        description="Asynchronous tensor parallelism: products run chunk by chunk"
-        " beside the collectives of the sequence that they need or feed; includes"
-        " overlap_tensor.",
+        description="Asynchronous tensor parallelism: GEMMs are split into chunks that"
+        " overlap with the sequence-parallel all-gather or reduce-scatter they depend"
+        " on or feed. Implies `overlap_tensor`.",
     )
     context_method: ContextMethod = Field(
         default="ring",
-        description="How attention meets the keys and values of other devices of a"
-        " sample: they go around a ring while attention computes, or are gathered"
-        " before it.",
+        description="How context parallelism exchanges keys and values: around a ring,"
+        " overlapped with attention (ring attention), or with an all-gather before"
+        " attention.",
     )
     context_balanced: bool = Field(
         default=True,
-        description="Whether each of these devices has a piece from either end of a"
-        " sample, so that a causal mask leaves all of them the same work.",
+        description="Whether each CP rank gets one chunk from each end of the sequence,"
+        " which balances the load of causal attention.",
     )
     expert_imbalance: Annotated[float, Field(ge=1, le=MAX_CAPACITY)] = Field(
         default=1.0,
-        description="Rows of the device whose experts get most, over the mean; nothing"
-        " is dropped, and all wait for it.",
+        description="Token load of the busiest EP rank relative to the mean. No tokens"
+        " are dropped, so the other ranks wait for it.",
         examples=[1.2],
     )
     expert_neighbours: Degree = Field(
         default=1,
-        description="Of the devices that divide the experts, neighbours (of a node) to"
-        " whom a token is sent once, and among whom it goes on; 1: to each of its"
-        " experts by itself.",
+        description="Group size for hierarchical MoE dispatch, usually the GPUs per"
+        " node. A token is sent once to each destination group and forwarded within it."
+        " 1 sends it directly to each of its experts.",
     )
     expert_nodes: Degree | None = Field(
         default=None,
-        description="Groups of such neighbours to which a token goes at most"
-        " (node-limited routing); left out, as many as it has experts.",
+        description="Maximum number of `expert_neighbours` groups (nodes) that a token"
+        " is sent to (node-limited routing). Default: no limit.",
         examples=[4],
     )
     order: Order = Field(
         default="tensor-data-pipeline",
-        description="Which ranks are on neighbouring devices, the innermost axis first:"
-        " after the tensor ranks the replicas of a stage, or the stages of a replica"
-        " (Megatron-LM's --use-tp-pp-dp-mapping).",
+        description="Rank order, innermost axis first. tensor-pipeline-data places the"
+        " pipeline stages of one replica on adjacent GPUs (Megatron-LM's"
+        " --use-tp-pp-dp-mapping).",
     )
-    schedule: Schedule = Field(
-        default="1f1b", description="Order of micro-batches in the pipeline."
-    )
+    schedule: Schedule = Field(default="1f1b", description="Pipeline schedule.")
     virtual_stages: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
-        default=1, description="Chunks of layers a pipeline rank holds (interleaved)."
+        default=1,
+        description="Virtual pipeline stages (model chunks) per pipeline rank, for the"
+        " interleaved schedule.",
     )
     memory_limit: Annotated[float, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=1.0,
-        description="Micro-batches whose activations the automatic schedule (zb-auto)"
-        " may keep on a rank, in multiples of the pipeline, which is what 1F1B keeps.",
+        description="Activation memory budget of the zb-auto schedule, as a multiple of"
+        " what 1F1B needs (`pipeline` micro-batches per rank).",
     )
     stages: (
         Annotated[
@@ -175,72 +175,71 @@ class ParallelismSection(Section):
         | None
     ) = Field(
         default=None,
-        description="Blocks of each virtual stage; left out, equally many.",
+        description="Number of transformer layers in each (virtual) pipeline stage."
+        " Default: determined by `balance`.",
         examples=[[2, 3, 3, 2]],
     )
     balance: Balance = Field(
         default="layers",
-        description="How blocks are divided where stages are left out: equally many,"
-        " or so that the slowest stage takes least time.",
+        description="How layers are assigned to pipeline stages if `stages` is unset:"
+        " `layers` gives each stage the same number, and `time` minimizes the time of"
+        " the slowest stage.",
     )
     overlap_sends: bool | None = Field(
         default=None,
-        description="Whether a pipeline rank goes on while it sends; left out, it does"
-        " where the schedule has backward passes in two parts, and else waits, as"
-        " Megatron does without interleaving.",
+        description="Whether pipeline sends overlap with compute. Default: true for"
+        " schedules that split the backward pass into input and weight gradients;"
+        " otherwise sends block, as in Megatron without interleaving.",
     )
     scatter_sends: bool | None = Field(
         default=None,
-        description="Whether a tensor rank sends its part of an activation to the next"
-        " stage, whose tensor ranks gather it (Megatron-LM's scatter/gather"
-        " optimization), or each sends all of it; left out, its part unless"
-        " framework = torch.",
+        description="Whether each TP rank sends only its slice of an activation to the"
+        " next stage, which all-gathers it (Megatron-LM's scatter/gather optimization)."
+        " If false, each rank sends the full tensor. Default: true unless framework ="
+        " torch.",
     )
     overlap_passes: bool | None = Field(
         default=None,
-        description="Whether a forward pass and a backward pass of other samples run as"
-        " one on a rank, each computing while the other's messages are under way; left"
-        " out, only where the schedule is made for that (dualpipe). For the interleaved"
-        " one it is Megatron-Core's overlap_moe_expert_parallel_comm.",
+        description="Whether a rank pairs the forward pass of one micro-batch with the"
+        " backward pass of another, so that each one's communication overlaps with the"
+        " other's compute. Default: true only for the dualpipe schedule.",
     )
     recompute: Recompute = Field(
         default="none",
-        description="Activations dropped in forward and computed again in backward:"
-        " selective, those of attention between queries, keys and values and its"
-        " result, scores above all; operators, all but the results of"
-        " attention and of every second matrix product (torchtitan); of these,"
-        " compiled-operators drops the last, which no backward reads; feed-forward, all"
-        " behind attention's projection; all-but-qkv, all but a block's input and its"
-        " queries, keys and values (both MaxText); full, all but a block's input.",
+        description="Activation checkpointing mode. `selective` recomputes core"
+        " attention, mainly the scores. `operators` saves only the outputs of attention"
+        " and of every second GEMM (torchtitan's per-op checkpointing);"
+        " `compiled-operators` also drops the last of these, which the backward pass"
+        " never reads. `feed-forward` recomputes everything after the attention output"
+        " projection, and `all-but-qkv` saves only each layer's input and its Q, K and"
+        " V (both from MaxText). `full` saves only each layer's input.",
     )
     recompute_early: bool = Field(
         default=False,
-        description="Whether a stage computes a micro-batch's activations again while"
-        " it waits for the gradient of its output (GPipe); needs recompute full.",
+        description="Whether a pipeline stage recomputes activations while it waits for"
+        " the output gradient (GPipe). Requires recompute = full.",
     )
     recompute_stops: bool | None = Field(
         default=None,
-        description="Whether recomputation, full or selective, stops once all that"
-        " backward reads is there again, so that a block's last product is not computed"
-        " twice (torch since 2.1, where it is not reentrant); left out, where framework"
-        " = torch.",
+        description="Whether full or selective recomputation stops as soon as all saved"
+        " tensors are restored, which skips each layer's last GEMM (non-reentrant"
+        " checkpointing in PyTorch since 2.1). Default: true if framework = torch.",
     )
     recompute_divided: bool = Field(
         default=False,
-        description="Whether each tensor rank keeps a part of a block's input, and they"
-        " gather it before they compute the block again (Megatron-LM's"
-        " distribute_saved_activations, DeepSpeed's partition_activations); needs"
-        " recompute full.",
+        description="Whether checkpointed layer inputs are sharded across TP ranks and"
+        " all-gathered before recomputation. Requires recompute = full.",
     )
     recompute_all: bool = Field(
         default=True,
-        description="Whether every micro-batch is computed again; otherwise the first"
-        " to go back is not dropped (torchgpipe's except_last). Needs recompute full.",
+        description="Whether every micro-batch is checkpointed. If false, the first"
+        " micro-batch to run backward keeps its activations (torchgpipe's except_last),"
+        " which requires recompute = full.",
     )
     layers: Annotated[tuple[LayerSection, ...], Field(strict=False)] = Field(
         default=(),
         max_length=_MAX_RULES,
-        description="Choices for layers by name, which go before those of all.",
+        description="Per-layer overrides of the settings in this table.",
     )
 
     @property

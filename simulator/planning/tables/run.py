@@ -1,4 +1,4 @@
-"""The table of a plan on the whole run: how long one trains, at what price and risk."""
+"""`[run]`: run length, prices, power and failure rates."""
 
 from __future__ import annotations
 
@@ -20,59 +20,68 @@ _Price = Annotated[float, Field(ge=0, le=MAX_AMOUNT)]
 
 
 class RunSection(Section):
-    """How long the plan trains; from that follow days, money, energy and carbon."""
+    """Length of the training run, for estimating time, cost, energy and carbon."""
 
     tokens: _Amount | None = Field(
-        default=None, description="Tokens to train on.", examples=[300e9]
+        default=None,
+        description="Run length in tokens. Set exactly one of tokens, samples, epochs"
+        " and steps.",
+        examples=[300e9],
     )
-    samples: _Amount | None = Field(
-        default=None, description="Samples to train on, instead of tokens."
-    )
+    samples: _Amount | None = Field(default=None, description="Run length in samples.")
     epochs: _Amount | None = Field(
-        default=None, description="Times that all of `dataset` is trained on, instead."
+        default=None, description="Run length in epochs. Requires `dataset`."
     )
     steps: _Amount | None = Field(
-        default=None, description="Optimizer steps to train for, instead."
+        default=None, description="Run length in optimizer steps."
     )
     dataset: _Amount | None = Field(
-        default=None, description="Samples of an epoch.", examples=[1281167]
+        default=None,
+        description="Dataset size in samples per epoch.",
+        examples=[1281167],
     )
     price: _Price | None = Field(
         default=None,
-        description="US dollars for an hour of a device, on every node; by default the"
-        " catalogue's dated price of each node's device.",
+        description="Price in US dollars per GPU-hour, for all nodes. Default: the"
+        " catalogue's dated price for each node's GPU.",
         examples=[2.5],
     )
     power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
         default=None,
-        description="Power of a device while it trains, on every node; by default the"
-        " limit in the data sheet of each node's device.",
+        description="Power draw per GPU during training, for all nodes. Default: the"
+        " data-sheet power limit (TDP) of each node's GPU.",
     )
     server_price: _Price | None = Field(
         default=None,
-        description="US dollars for an hour of a dedicated parameter server; by default"
-        " an eighth of a GPU node's price, or that of one CPU in a cluster of CPUs.",
+        description="Price in US dollars per hour of a dedicated parameter server."
+        " Default: one eighth of a GPU node's price, or the price of one CPU in a CPU"
+        " cluster.",
     )
     server_power: Annotated[float | None, Quantity("W", at_most="1 MW")] = Field(
         default=None,
-        description="Power of a dedicated parameter server; by default that of a GPU"
+        description="Power draw of a dedicated parameter server. Default: that of a GPU"
         " node without its GPUs, or of one CPU and its host.",
     )
     host_power: _Share = Field(
         default=0.5,
-        description="Power of hosts, adapters and fans, over that of their devices.",
+        description="Power draw of hosts, NICs and fans, as a fraction of the GPUs'"
+        " power draw.",
     )
     cooling: _Share = Field(
         default=0.2,
-        description="Power of cooling and of losses, over that of the nodes (PUE - 1).",
+        description="Cooling and power-delivery overhead, as a fraction of the nodes'"
+        " power draw (PUE - 1).",
     )
     region: str | None = Field(
         default=None,
-        description="Whose electricity it is, for its carbon.",
+        description="Electricity grid region, which determines the carbon intensity.",
         json_schema_extra={"catalogue": "regions"},
     )
     carbon_intensity: Annotated[float | None, Quantity("kg", is_positive=False)] = (
-        Field(default=None, description="CO2 equivalent of a kWh, instead of a region.")
+        Field(
+            default=None,
+            description="CO2-equivalent emissions per kWh, instead of `region`.",
+        )
     )
     node_mtbf: Annotated[float, Quantity("s")] = Field(
         default=22_809_600.0,
@@ -82,41 +91,42 @@ class RunSection(Section):
     )
     job_mtbf: Annotated[float | None, Quantity("s")] = Field(
         default=None,
-        description="Mean time between further failures of the whole job, however many"
-        " nodes it has: of software, storage or people.",
+        description="Mean time between job-wide failures (software, storage or operator"
+        " errors), independent of the node count and in addition to node failures.",
         examples=["7 d"],
     )
     restart: Annotated[float, Quantity("s", is_positive=False)] = Field(
         default=600.0,
-        description="From a failure until training goes on: noticing it, starting,"
-        " reading the checkpoint.",
+        description="Time from a failure until training resumes: detection, restart and"
+        " checkpoint loading.",
         examples=["20 min"],
         json_schema_extra={"default": "10 min"},
     )
     repair: Annotated[float | None, Quantity("s")] = Field(
         default=None,
-        description="Until a failed node is back; left out, another takes its place at"
-        " once, as in a cloud.",
+        description="Time to repair a failed node. Default: a replacement is available"
+        " immediately, as in a cloud.",
         examples=["2 d"],
     )
     spares: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
-        description="Nodes that are paid for and wait to replace failed ones.",
+        description="Number of idle spare nodes that replace failed ones. They are"
+        " included in the cost.",
     )
     checkpoint_interval: Annotated[float | None, Quantity("s")] = Field(
         default=None,
-        description="Training between two checkpoints; left out, the best.",
+        description="Training time between checkpoints. Default: the optimal interval.",
         examples=["1 h"],
     )
     checkpoint_rate: Annotated[float, Quantity("B/s")] = Field(
         default=parse_quantity("1 GB/s", "B/s"),
-        description="At which each node writes its part of a checkpoint.",
+        description="Checkpoint write bandwidth per node.",
         examples=["2 GB/s"],
         json_schema_extra={"default": "1 GB/s"},
     )
     checkpoint_pause: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
-        description="How long training stops for a checkpoint; left out, until it is"
-        " written.",
+        description="Time for which each checkpoint blocks training. Default: the full"
+        " write time (synchronous checkpointing).",
         examples=["5 s"],
     )

@@ -1,4 +1,4 @@
-"""The table of a plan on a search for the nearest of very many vectors."""
+"""`[similarity_search]`: approximate nearest-neighbour search."""
 
 from __future__ import annotations
 
@@ -17,64 +17,69 @@ _Width = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 
 
 class SimilaritySearchSection(Section):
-    """A search for the nearest vectors, in an inverted file of quantised ones."""
+    """Approximate nearest-neighbour search in an IVF-PQ index, as in Faiss."""
 
     vectors: Annotated[float, Field(ge=1, le=MAX_AMOUNT)] = Field(
-        description="Vectors in the index.", examples=[5e8]
+        description="Number of vectors in the index.", examples=[5e8]
     )
     dimension: _Width = Field(
-        description="Of the vectors that are quantised, after any reduction.",
+        description="Vector dimension, after any dimensionality reduction.",
         examples=[96],
     )
     code_bytes: _Width = Field(
-        description="Bytes a vector has as a code of product quantisation: one for each"
-        " part of its dimensions.",
+        description="Product quantization (PQ) code size in bytes per vector; one byte"
+        " per sub-quantizer.",
         examples=[8],
     )
     cells: Dimension = Field(
-        description="Of the coarse quantiser, among which vectors are divided.",
+        description="Number of inverted lists (cells of the coarse quantizer); nlist in"
+        " Faiss.",
         examples=[262144],
     )
     probes: Dimension = Field(
-        description="Nearest cells that a query looks through.", examples=[64]
+        description="Number of inverted lists scanned per query; nprobe in Faiss.",
+        examples=[64],
     )
     multi_index: bool = Field(
         default=False,
-        description="Whether a cell is a pair of centroids, one for each half of the"
-        " dimensions (inverted multi-index).",
+        description="Whether the coarse quantizer is an inverted multi-index: each cell"
+        " is a pair of centroids, one per half of the dimensions.",
     )
     imbalance: Annotated[float, Field(ge=1, le=MAX_AMOUNT)] = Field(
         default=1.0,
-        description="Vectors in a probed cell over the mean of all cells; Faiss calls"
-        " it the imbalance factor.",
+        description="Length of a probed list relative to the mean list length (the"
+        " imbalance factor in Faiss).",
     )
     max_codes: Annotated[float | None, Field(ge=1, le=MAX_AMOUNT)] = Field(
-        default=None, description="Codes that a query looks through at most."
+        default=None, description="Maximum number of codes scanned per query."
     )
     passing: Annotated[float | None, Field(ge=0, le=1)] = Field(
         default=None,
-        description="Share of codes that pass a comparison of bits first (polysemous"
-        " codes); left out, none are compared.",
+        description="Fraction of codes that pass the Hamming-distance filter of"
+        " polysemous codes. Default: no filter.",
     )
-    batch: _Width = Field(default=10_000, description="Queries at once.")
-    k: _Width = Field(default=10, description="Neighbours that a query asks for.")
+    batch: _Width = Field(default=10_000, description="Queries per batch.")
+    k: _Width = Field(
+        default=10, description="Number of nearest neighbours returned per query."
+    )
     shards: Degree | None = Field(
         default=None,
-        description="Devices that divide the index; others hold copies of it, and share"
-        " the queries. Left out, all divide it.",
+        description="Number of GPUs across which the index is sharded. The remaining"
+        " GPUs hold replicas and share the queries. Default: all GPUs.",
         examples=[2],
     )
     id_bytes: Annotated[int, Field(ge=0, le=64)] = Field(
         default=8,
-        description="Bytes of a vector's number on the device; 0 if the host has them.",
+        description="Bytes per vector ID in GPU memory; 0 if the IDs are stored on the"
+        " host.",
     )
     tables: bool = Field(
         default=False,
-        description="Whether the device keeps a part of all tables, computed before.",
+        description="Whether precomputed distance tables are kept in GPU memory.",
     )
     scan_rate: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
-        description="Bytes of code that a device looks up a second; left out, 30 % of"
+        description="Bytes of PQ codes that one GPU scans per second. Default: 30 % of"
         " its memory bandwidth.",
         examples=["95 GB/s"],
     )

@@ -1,4 +1,4 @@
-"""Profiled times of a pipeline's passes, which a plan may give instead of prices."""
+"""`[stage_times]`: profiled pipeline stage times that replace the estimates."""
 
 from __future__ import annotations
 
@@ -13,18 +13,24 @@ Time = Annotated[float, Quantity("s")]
 
 
 class StageTimesSection(Section):
-    """Passes of one micro-batch on one pipeline rank, as profiled; no kernel prices."""
+    """Profiled times per micro-batch and pipeline rank; they replace estimates."""
 
-    forward: Time = Field(description="F, of all chunks of the rank.")
-    backward_input: Time = Field(description="I, backward for inputs.")
-    backward_weight: Time = Field(description="W, backward for weights.")
-    transfer: Time = Field(description="Sending an activation to the next stage.")
+    forward: Time = Field(
+        description="Forward time (F), summed over the rank's virtual stages."
+    )
+    backward_input: Time = Field(
+        description="Backward time for the input gradients (I)."
+    )
+    backward_weight: Time = Field(
+        description="Backward time for the weight gradients (W)."
+    )
+    transfer: Time = Field(description="Time to send an activation to the next stage.")
     optimizer: Time | None = Field(
-        default=None, description="The optimizer's step; left out, it is priced."
+        default=None, description="Time of the optimizer step. Default: estimated."
     )
     slowest: Annotated[float, Quantity("1")] = Field(
         default=1.0,
-        description="Passes of the slowest rank over the profiled ones: a pipeline"
-        " runs at its pace. It is taken to be the middle rank.",
+        description="Compute time of the slowest pipeline rank relative to the profiled"
+        " times. The slowest rank is assumed to be the middle one.",
         json_schema_extra={"default": "1"},
     )

@@ -1,4 +1,4 @@
-"""The table of a plan on how replicas agree on the weights.
+"""`[synchronization]`: how replicas synchronize gradients or parameters.
 
 `schemes.py` says which schemes have a key; every other scheme refuses it.
 """
@@ -32,232 +32,242 @@ _MAX_ROUNDS = 1000  # each of them is simulated
 
 
 class SynchronizationSection(Section):
-    """How replicas agree on the weights."""
+    """How data-parallel replicas synchronize gradients or parameters."""
 
     scheme: Scheme = Field(
         default="all-reduce",
-        description="Who waits for whom (`simulate list schemes`): gradients summed"
-        " among replicas in every step, or pushed to parameter servers that wait for"
-        " all; in the others workers go on with weights that differ.",
+        description="Synchronization scheme (`simulate list schemes`). all-reduce and"
+        " parameter-server synchronize all replicas in every step. In the other"
+        " schemes, workers may continue with stale or diverging weights.",
     )
     workers: Degree | None = Field(
         default=None,
-        description="Groups of neighbouring replicas that sum their gradients in every"
-        " step, and do not wait for other groups; left out, every replica is one.",
+        description="Number of workers. A worker is a group of consecutive"
+        " data-parallel ranks that all-reduce gradients among themselves in every step."
+        " Default: one worker per data-parallel rank.",
     )
     servers: Degree | None = Field(
         default=None,
-        description="Parameter servers, each on a node of its own; left out, one on"
+        description="Number of parameter servers, each on its own host. Default: one on"
         " every node.",
     )
     dedicated_servers: bool = Field(
         default=False,
-        description="Whether servers have hosts of their own beside the cluster's"
-        " nodes, with the adapters of one; else they are processes on the nodes.",
+        description="Whether parameter servers run on additional hosts, with the same"
+        " NICs as a training node. If false, they run on the training nodes.",
     )
     server_device: str | None = Field(
         default=None,
-        description="Processor of each dedicated server's host, whose memory bounds the"
-        " rate of updates (`simulate list devices`); left out, that of hosts in the"
-        " profile.",
+        description="CPU of each dedicated parameter server (`simulate list devices`);"
+        " its memory bandwidth limits the update rate. Default: the host described by"
+        " the calibration profile.",
         json_schema_extra={"catalogue": "devices"},
     )
     sum_on: SumPlace = Field(
         default="host",
-        description="Where a node adds its devices' gradients before it pushes them:"
-        " on its host; each variable on the one device that has least (MXNet); or in"
-        " equal parts on all devices (BytePS)."
-        " Hosts of several nodes that add push after the backward pass, and not beside"
-        " it, but with framework = torch.",
+        description="Where a node reduces its GPUs' gradients before pushing them: on"
+        " the host, each variable on the least loaded GPU (MXNet), or sharded evenly"
+        " across its GPUs (BytePS). In multi-node jobs, host reduction pushes only"
+        " after the backward pass, unless framework = torch.",
     )
     whole_variables: bool = Field(
         default=False,
-        description="Whether each variable is on one server, the least loaded; else"
-        " all are divided evenly over them. Such servers are TensorFlow's, whose gRPC"
-        " reaches a quarter of a fast link, unless the profile knows the link.",
+        description="Whether each variable is placed whole on the least loaded server,"
+        " instead of being sharded evenly across servers. This models TensorFlow's"
+        " servers, whose gRPC transport reaches a quarter of a fast link's bandwidth"
+        " unless the profile covers that link.",
     )
     pull: Pull = Field(
         default="after-push",
-        description="When parameters come back from servers: as soon as they are new,"
-        " before the next forward uses them, layer by layer, or all before it begins.",
+        description="When workers pull parameters from the servers: as soon as they are"
+        " updated, layer by layer as the next forward pass needs them, or all at once"
+        " before that pass.",
     )
     softsync: Degree | None = Field(
         default=None,
-        description="Updates that servers make of one gradient of every worker: they"
-        " add workers / softsync gradients, then update once (n-softsync); left out,"
-        " an update a gradient.",
+        description="The n of n-softsync: servers accumulate workers / n gradients"
+        " before each update. Default: one update per gradient.",
     )
     n_push: _Steps = Field(
         default=1,
-        description="Steps, or portions, after which a worker pushes their sum.",
+        description="Number of steps (for sandblaster, portions) over which a worker"
+        " accumulates gradients before pushing them.",
     )
     copies: Degree = Field(
         default=3,
-        description="Servers that have the same part of the parameters; the first sends"
-        " the others what has changed, over adapters that do nothing else.",
+        description="Number of servers that hold each parameter shard. The primary"
+        " sends updates to the others over dedicated NICs.",
     )
     threads: bool = Field(
         default=False,
-        description="Whether a worker's cores each train on samples of their own and"
-        " write the same weights, as those of `hogwild`; else its devices sum gradients"
-        " in every step.",
+        description="Whether each CPU core of a worker trains on its own samples and"
+        " updates shared weights, as in Hogwild. If false, the worker's devices"
+        " all-reduce gradients in every step.",
     )
     n_fetch: _Steps = Field(
         default=1,
-        description="Steps after which a worker pulls parameters.",
+        description="Number of steps between two parameter pulls of a worker.",
     )
     portions: Degree | None = Field(
         default=None,
-        description="Parts of the global batch, which workers take as they become"
-        " free; left out, one a worker.",
+        description="Number of portions into which the global batch is split; idle"
+        " workers take the next portion. Default: one per worker.",
     )
     backup_portions: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=1,
-        description="Free workers that may repeat a portion that is still out when no"
-        " new one is left; the first answer counts.",
+        description="Number of idle workers that may duplicate an unfinished portion"
+        " once no new ones remain. The first result is used.",
     )
     bound: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
-        description="Steps that a worker may be ahead of the slowest.",
+        description="Staleness bound: the number of steps that a worker may run ahead"
+        " of the slowest worker.",
     )
     backups: Annotated[int, Field(ge=0, le=MAX_DEVICES)] = Field(
         default=0,
-        description="Workers whose gradients an update does not wait for.",
+        description="Number of backup workers: each update ignores this many of the"
+        " slowest workers.",
     )
     period: _Steps = Field(
         default=1,
-        description="Steps that workers do alone before they exchange parameters.",
+        description="Number of local steps between parameter synchronizations.",
     )
     groups: Degree | None = Field(
         default=None,
-        description="Groups of neighbouring workers, such as those of a node or a site,"
-        " that take means among themselves; left out, all are one.",
+        description="Number of groups of consecutive workers, such as nodes or sites,"
+        " that average parameters internally (hierarchical local SGD). Default: one"
+        " group.",
     )
     global_period: Annotated[int, Field(ge=1, le=_MAX_ROUNDS)] = Field(
         default=1,
-        description="Periods after which all workers take their mean; after the others"
-        " each group takes its own.",
+        description="Number of periods between global averages. After the other"
+        " periods, each group averages only internally.",
     )
     synchronous_share: Annotated[float, Field(ge=0, le=1)] = Field(
         default=0.0,
-        description="Share of a run's steps, its first, after each of which all workers"
-        " take their mean (post-local SGD).",
+        description="Initial fraction of the run during which all workers average after"
+        " every step (post-local SGD).",
     )
     centre: Centre = Field(
         default="servers",
-        description="What workers are drawn to: parameters on servers, or those of"
-        " their `neighbors`, without any server.",
+        description="What elastic averaging pulls each worker towards: centre"
+        " parameters on servers, or the parameters of its `neighbors`, with no server.",
     )
     prefetch: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
-        description="Steps before their use when a worker asks for the parameters that"
-        " it is drawn to; of gossip, 1 has neighbours exchange theirs beside the step.",
+        description="Number of steps in advance that a worker requests the parameters"
+        " it averages with. For gossip, 1 overlaps the exchange with the step.",
     )
     payload: Payload | None = Field(
         default=None,
-        description="Number format in which changes of parameters are sent; left out,"
-        " that of the parameters.",
+        description="Data type in which parameter deltas are sent. Default: that of the"
+        " parameters.",
     )
     fragments: Degree = Field(
         default=1,
-        description="Parts of the parameters that are sent one after the other over a"
-        " period (streaming DiLoCo).",
+        description="Number of parameter fragments that are synchronized in turn during"
+        " each period (Streaming DiLoCo).",
     )
     by_layer: bool = Field(
         default=False,
-        description="Whether every layer is sent by itself, when its last backward pass"
-        " is over, and waited for when a forward pass comes to it; layer l is then in"
-        " fragment l mod fragments. Else a fragment is sent when a step is over, and"
-        " waited for before the next.",
+        description="Whether each layer is sent as soon as its last backward pass ends,"
+        " and awaited only when the next forward pass reaches it. Layer l then belongs"
+        " to fragment l mod fragments. If false, a fragment is sent after a step and"
+        " awaited before the next one.",
     )
     overlap_steps: Annotated[int, Field(ge=0, le=MAX_LAYERS)] = Field(
         default=0,
-        description="Steps that workers go on while a mean is on its way.",
+        description="Number of local steps that workers run while a parameter average"
+        " is in flight.",
     )
     quorum: Degree = Field(
         default=1,
-        description="Workers that an outer step waits for; those that come later take"
-        " part in the next.",
+        description="Number of workers that an outer step waits for. Late workers join"
+        " the next outer step.",
     )
     grace: Annotated[float, Quantity("s", is_positive=False)] = Field(
         default=0.0,
-        description="Time that an outer step waits for more once the quorum is there.",
+        description="Additional time that an outer step waits for more workers once the"
+        " quorum is reached.",
         json_schema_extra={"default": "0 s"},
     )
     dynamic_steps: bool = Field(
         default=False,
-        description="Whether slower workers do fewer steps than `period`, so that all"
-        " take as long as the fastest.",
+        description="Whether slower workers run fewer than `period` local steps, so"
+        " that all workers finish with the fastest.",
     )
     exchange: Exchange = Field(
         default="d-psgd",
-        description="How neighbours exchange parameters: each step with all of them"
-        " (d-psgd), each step to one and from another (sgp), or beside the steps with"
-        " one at a time (ad-psgd).",
+        description="Gossip algorithm: d-psgd exchanges parameters with all neighbours"
+        " in each step, sgp sends to one and receives from another, and ad-psgd"
+        " exchanges with one at a time in the background.",
     )
     neighbors: Neighbors = Field(
         default="ring",
-        description="Which workers are neighbours; `exponential`: those 1, 2, 4, …"
-        " places on.",
+        description="Communication graph of the workers. `exponential` connects workers"
+        " at distances 1, 2, 4, and so on.",
     )
     writes: Writes = Field(
         default="free",
-        description="When a thread may write the weights: at any time (free), only in"
-        " its turn, or under a lock that it has for its whole step.",
+        description="When a thread may write the shared weights: at any time"
+        " (lock-free), in round-robin order, or under a lock held for its whole step.",
     )
     support: Annotated[float, Field(gt=0, le=1)] = Field(
         default=1.0,
-        description="Share of the parameters that a sample reads and writes, and of the"
-        " FLOP that count for it.",
+        description="Sparsity of the updates: the fraction of the parameters that one"
+        " sample reads and writes. FLOPs are scaled by the same fraction.",
     )
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
-        description="Of a worker's connection to the others, or with `groups` of a"
-        " group's, one way, such as a site's uplink; left out, that of its nodes'"
-        " adapters.",
+        description="One-way bandwidth between a worker (or a group, if `groups` is"
+        " set) and the others, such as a site's uplink. Default: that of its nodes'"
+        " NICs.",
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
-        description="Of an empty message between workers, or with `groups` between"
-        " these; left out, the network's."
-        " Of hogwild: of a cache line between cores.",
+        description="Latency of a zero-byte message between workers (or groups, if"
+        " `groups` is set). For hogwild, the cache-line latency between cores. Default:"
+        " the network's latency.",
     )
     compression: Compression | None = Field(
         default=None,
-        description="How gradients are made smaller before they are sent; what that"
-        " leaves out is added to the next ones, but for 16 bits.",
+        description="Gradient compression method. All methods except the 16-bit casts"
+        " use error feedback.",
     )
     compression_rank: Degree = Field(
         default=1,
-        description="Rank of the factors that power-sgd sends of each matrix.",
+        description="Rank of the PowerSGD approximation of each gradient matrix.",
     )
     compression_share: Annotated[float, Field(gt=0, le=1)] = Field(
         default=0.01,
-        description="Numbers that top-k and random-k send, of all.",
+        description="Fraction of the gradient elements that top-k and random-k send.",
     )
     compression_between_nodes: bool = Field(
         default=False,
-        description="Whether replicas on a node first sum whole gradients, so that only"
-        " nodes exchange compressed ones; else every replica compresses its own.",
+        description="Whether gradients are first reduced uncompressed within each node,"
+        " so that only inter-node traffic is compressed. If false, every rank"
+        " compresses its own gradients.",
     )
     algorithm: Algorithm = Field(
         default="auto",
-        description="How the all-reduce becomes messages; auto: as the library of the"
-        " devices chooses by size and place.",
+        description="All-reduce algorithm. `auto` follows the backend's (such as"
+        " NCCL's) choice for the message size and topology.",
     )
     overlap: bool = Field(
         default=True,
-        description="Whether buckets of gradients are summed while backward goes on.",
+        description="Whether the reduction of gradient buckets overlaps with the"
+        " backward pass.",
     )
     bucket: Annotated[float, Quantity("B")] = Field(
         default=25e6,
-        description="Gradients fused into one all-reduce or push.",
+        description="Gradient bucket size per all-reduce or push (bucket_cap_mb in"
+        " PyTorch DDP).",
         json_schema_extra={"default": "25 MB"},
     )
     ring_order: Annotated[RingOrder, Order()] = Field(
         default="auto",
-        description="Order of the nodes around a ring: chosen by load, by rank, or"
-        " all node numbers.",
+        description="Order of the nodes in the ring: `auto` (chosen by link load),"
+        " `rank`, or a list of all node indices.",
     )
 
     @property

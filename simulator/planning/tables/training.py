@@ -1,4 +1,4 @@
-"""The table of a plan on number formats and the optimizer."""
+"""`[training]`: library, precision and optimizer."""
 
 from __future__ import annotations
 
@@ -35,122 +35,127 @@ def _gradient_precision(training: dict[str, Any]) -> GradientPrecision:
 
 
 class TrainingSection(Section):
-    """Number formats and the optimizer."""
+    """Training library, precision and optimizer."""
 
     library: Library | None = Field(
         default=None,
-        description="Software that trains: keys of all tables that are left out are"
-        " then as it has them ([what each sets](libraries.md)), and not as below.",
+        description="Training library. Unset keys in all tables then take [that"
+        " library's defaults](libraries.md) instead of the defaults listed here.",
         examples=["torchtitan"],
     )
     precision: Precision = Field(
         default="bf16",
-        description="Number format of compute, which sets the peak; fp8 is that of"
-        " products with weights, with all else in bf16; fixed point rounds at random.",
+        description="Compute precision, which determines the peak FLOP/s. With fp8, the"
+        " linear layers' GEMMs run in FP8 and everything else in bf16. The fixed-point"
+        " formats use stochastic rounding.",
     )
     fraction: Annotated[int, Field(ge=0, le=15)] | None = Field(
         default=None,
-        description="Bits of a fixed-point number after the point; they change what is"
-        " computed, and not the time.",
+        description="Number of fractional bits of a fixed-point format. It affects"
+        " numerics, not timing.",
     )
     framework: Framework = Field(
         default="megatron",
-        description="Whose rules say what is sent: Megatron-LM's, or torch's own, which"
-        " `simulate run` executes.",
+        description="Which communication pattern is modelled: Megatron-LM's, or that of"
+        " native PyTorch, which `simulate run` executes.",
     )
     gradient_precision: GradientPrecision = Field(
         default_factory=_gradient_precision,
-        description="Number format in which gradients are summed; left out, that of"
-        " compute (fp32 for tf32, bf16 for fp8), but for framework = megatron fp32 for"
-        " bf16 and fp8; bf16 stays where one device computes its batch at once.",
+        description="Data type of gradient accumulation and reduction. Default: the"
+        " compute precision (fp32 for tf32, bf16 for fp8). With framework = megatron,"
+        " bf16 and fp8 training default to fp32, but bf16 is kept on a single GPU"
+        " without gradient accumulation.",
     )
     scale_group: ScaleGroup = Field(
         default="none",
-        description="Ranks that agree, after each pass of a stage, on the largest"
-        " numbers from which fp8 scales come: the tensor ranks, or all of the stage"
-        " (Transformer Engine's delayed scaling).",
+        description="FP8 amax reduction group for Transformer Engine's delayed scaling:"
+        " the TP ranks, or all ranks of the pipeline stage. The reduction runs after"
+        " each pass of a stage.",
     )
     dispatch_precision: DispatchPrecision = Field(
         default="compute",
-        description="Number format in which tokens, and gradients of what comes back,"
-        " are sent to experts: that of compute, or fp8 with a scale for every 128"
-        " numbers; what experts send is in that of compute.",
+        description="Data type of the MoE dispatch all-to-all (tokens in forward,"
+        " output gradients in backward): the compute precision, or fp8 with one scale"
+        " per 128 values. The combine all-to-all always uses the compute precision.",
     )
     parameter_precision: GradientPrecision | None = Field(
         default=None,
-        description="Number format in which parameters are kept; left out, that of"
-        " compute with an fp32 copy for the optimizer, or, where zero = 3, fp32 alone,"
-        " which is cast when it is gathered.",
+        description="Data type in which parameters are stored. Default: the compute"
+        " precision, plus fp32 master weights. With zero = 3, only fp32 shards are"
+        " stored, and they are cast when all-gathered.",
     )
     master_weights: bool = Field(
         default=True,
-        description="Whether the optimizer has an fp32 copy of 16-bit parameters;"
-        " without one its states are in their format too.",
+        description="Whether the optimizer keeps fp32 master weights for 16-bit"
+        " parameters. If false, the optimizer state is 16-bit too.",
     )
     autocast: bool = Field(
         default=False,
-        description="Whether fp32 parameters are cast by torch.autocast, which keeps"
-        " them in the format of compute too, from forward to backward.",
+        description="Whether fp32 parameters are cast by torch.autocast, which keeps a"
+        " low-precision copy of them from the forward to the backward pass.",
     )
     optimizer: Optimizer = Field(
         default="adam",
-        description="Sets the optimizer's state in memory, and the bytes of its step.",
+        description="Optimizer. It determines the size of the optimizer state and the"
+        " memory traffic of the optimizer step.",
     )
     offload: bool = Field(
         default=False,
-        description="Whether the optimizer's states are on the host, which updates"
-        " parameters and sends them back after each step (DeepSpeed's ZeRO-Offload).",
+        description="Whether the optimizer state and step are offloaded to the CPU,"
+        " which copies updated parameters back after each step (DeepSpeed"
+        " ZeRO-Offload).",
     )
     history: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=10,
-        description="Pairs of steps and gradients that lbfgs keeps.",
+        description="History size of the L-BFGS optimizer.",
     )
     loss_copies: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=1,
-        description="Copies of the logits in fp32 that the loss has at once: 1 where"
-        " it overwrites them (Megatron-LM), 3 as torch's cross_entropy makes them, 4 as"
-        " its loss_parallel does.",
+        description="Number of fp32 copies of the logits that are live during the loss:"
+        " 1 for an in-place loss (Megatron-LM), 3 for PyTorch's cross_entropy, and 4"
+        " for its loss_parallel.",
     )
     convolution: ConvolutionAlgorithm = Field(
         default="auto",
-        description="How convolutions are computed, a matrix product where that cannot"
-        " be done; auto takes the fastest for each layer and direction among those that"
-        " the device's profile offers; cudnn-5.0 among those of the first half of"
-        " 2016, where Winograd's transforms had no kernels of their own.",
+        description="Convolution algorithm; layers that it does not support fall back"
+        " to a GEMM. `auto` selects the fastest algorithm in the device's profile for"
+        " each layer and pass. `cudnn-5.0` selects among those of early 2016, before"
+        " Winograd transforms had separate kernels.",
     )
     channels_last: bool | None = Field(
         default=None,
-        description="Whether feature maps are kept channels last (NHWC), as tensor"
-        " cores read them; else each convolution on those reorders them. Left out, in"
-        " 16 bits, which PyTorch has if told so, and never before 2020.",
+        description="Whether activations use the channels-last (NHWC) layout. If false,"
+        " each Tensor Core convolution pays for layout conversions. Default: true"
+        " except in tf32. PyTorch uses this layout only on request, and did not before"
+        " 2020.",
         examples=[False],
     )
     fused_accumulation: bool = Field(
         default=False,
-        description="Whether the products that give gradients of weights add them to"
-        " the sum so far (Megatron-LM's gradient accumulation fusion).",
+        description="Whether weight-gradient GEMMs accumulate directly into the"
+        " gradient buffer, as in Megatron-LM.",
     )
     gradient_copies: bool = Field(
         default=False,
-        description="Whether the optimizer's step copies the gradients that it works on"
-        " into one block of their format and one of fp32, as DeepSpeed's ZeRO-1 does;"
-        " the allocator keeps the place of both.",
+        description="Whether the optimizer step copies its gradients into two flat"
+        " buffers, one in their own data type and one in fp32, as DeepSpeed ZeRO-1"
+        " does. The caching allocator keeps both reserved.",
     )
     cuda_graph: bool = Field(
         default=False,
-        description="Whether a step was captured in a CUDA graph, which the host"
-        " launches as a whole.",
+        description="Whether the step is captured in a CUDA graph and launched as a"
+        " whole.",
     )
     launch_blocking: bool = Field(
         default=False,
-        description="Whether the host waits for each operator before it launches the"
-        " next, as MXNet's engine does in training before 1.5.",
+        description="Whether the host waits for each operator to finish before"
+        " launching the next, as MXNet did in training before version 1.5.",
     )
     gradient_buffers: GradientPrecision | None = Field(
         default=None,
-        description="Number format of a second copy of all gradients beside their sums:"
-        " of the buckets that torch's DDP sends, or of what backward passes make where"
-        " sums are wider (DeepSpeed's pipelines); left out, there is none.",
+        description="Data type of a second full copy of the gradients: PyTorch DDP's"
+        " buckets, or the backward pass's gradients when accumulation uses a wider type"
+        " (DeepSpeed pipelines). Default: no second copy.",
         examples=["fp32"],
     )
     set_to_none: bool = Field(
@@ -161,7 +166,7 @@ class TrainingSection(Section):
     )
     post_validation: bool = Field(
         default=False,
-        description="Whether each pipeline rank steps before all have agreed on the"
-        " gradient norm, and takes the step back where that was wrong, so that steps"
-        " follow one another without a gap.",
+        description="Whether each pipeline rank runs its optimizer step before the"
+        " global gradient norm is known and rolls it back if needed (post-validation in"
+        " Zero Bubble). This removes the synchronization between steps.",
     )

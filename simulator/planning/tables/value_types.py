@@ -1,4 +1,4 @@
-"""The kinds of value that a plan holds: numbers in SI inside, text with units outside.
+"""Value types of plan keys: strings with units in files, SI numbers in memory.
 
 `Quantity` and `Threshold` sit in the annotations of the records, and are all that
 the loader, the dump and the JSON Schema know about units.
@@ -209,14 +209,16 @@ class Bound(Parsed):
         match = _THRESHOLD.fullmatch(text.strip()) if isinstance(text, str) else None
         example = _BOUNDS[self.unit]
         if match is None:
-            problem = f"takes a bound, got {shown(text)}"
-            raise Refusal(problem, f'write one of <, <=, >, >= first: "{example}"')
+            problem = f"expected a bound, got {shown(text)}"
+            raise Refusal(problem, f'start with <, <=, > or >=, as in "{example}"')
         comparison = match[1]
         assert comparison in {"<", "<=", ">", ">="}
         value = quantity_of(match[2], self.unit, example)
         if value > self.most:
             problem = f"{shown(text)} is {value:.0%}"
-            raise Refusal(problem, f'write "{comparison} {match[2]} %" for per cent')
+            raise Refusal(
+                problem, f'write "{comparison} {match[2]} %" for a percentage'
+            )
         return Threshold(
             comparison,  # type: ignore[arg-type]  # the pattern admits no other
             value,

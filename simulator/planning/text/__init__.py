@@ -1,1 +1,1 @@
-"""TOML into tables and back, and messages that help."""
+"""Reading and writing TOML plans, and their error messages."""

@@ -1,4 +1,4 @@
-"""The text of a plan file, or why it cannot be had, in a message that helps."""
+"""Reads a plan file, with a helpful error if it cannot be read."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def read_text(path: str | os.PathLike[str]) -> str:
     except (OSError, ValueError) as error:
         raise PlanError([_unreadable(Path(path), error)], source) from None
     if len(content) > _LARGEST:
-        problem = f"is larger than {_LARGEST_TEXT}, which no plan is"
+        problem = f"exceeds the size limit of {_LARGEST_TEXT} for a plan"
         raise PlanError([Fault("file", problem, "", 1, 1)], source)
     try:
         text = decoded(content)
@@ -56,10 +56,10 @@ def _no_text(content: bytes, error: UnicodeDecodeError | None) -> Fault:
 def _unreadable(path: Path, error: OSError | ValueError) -> Fault:
     if isinstance(error, IsADirectoryError):
         plans = sorted(entry.name for entry in path.glob("*.toml"))
-        remedy = f"name a file in it: {', '.join(plans[:8])}" if plans else ""
-        return Fault("file", "is a folder, not a plan", remedy, 1, 1)
+        remedy = f"choose a file in it: {', '.join(plans[:8])}" if plans else ""
+        return Fault("file", "is a directory, not a plan", remedy, 1, 1)
     if isinstance(error, PermissionError):
-        return Fault("file", "may not be read", "check its permissions", 1, 1)
+        return Fault("file", "permission denied", "check the file's permissions", 1, 1)
     if isinstance(error, FileNotFoundError | NotADirectoryError):
         return Fault("file", "does not exist", _other_files(path), 1, 1)
     reason = error.strerror if isinstance(error, OSError) else str(error)
@@ -76,4 +76,4 @@ def _other_files(path: Path) -> str:
     stems = {Path(plan).stem: plan for plan in plans}
     if near := nearest(path.stem, stems):
         return f"did you mean '{path.parent / stems[near]}'?"
-    return f"plans in that folder: {', '.join(plans[:8])}" if plans else ""
+    return f"plans in that directory: {', '.join(plans[:8])}" if plans else ""

@@ -1,4 +1,4 @@
-"""Files of another kind that are given as plans: what they are, and where they go."""
+"""Recognizes other file types passed as a plan, and says how to use them."""
 
 from __future__ import annotations
 
@@ -10,44 +10,48 @@ from rehearsal.simulator.errors import Fault
 _KINDS: tuple[tuple[str, str, str], ...] = (
     (
         r"\{",
-        "is JSON, and a plan is TOML",
+        "is JSON, but a plan must be TOML",
         (
-            "`simulate import` makes a plan of a DeepSpeed JSON; a config.json of"
-            ' Hugging Face goes into [model] as file = "config.json"'
+            "convert a DeepSpeed config with `simulate import`, or reference a"
+            ' Hugging Face config in [model] with file = "config.json"'
         ),
     ),
     (
         r"#!",
-        "is a script, and a plan is TOML",
-        "`simulate import` makes a plan of a script that starts Megatron-LM",
+        "is a script, but a plan must be TOML",
+        "convert a Megatron-LM launch script with `simulate import`",
     ),
     (
         r"#\s*(nccl-tests|nThread|Collective test)|.*NCCL version",
-        "is a log of nccl-tests, and a plan is TOML",
-        "`simulate calibrate --from-nccl-tests` fits links to it",
+        "is an nccl-tests log, but a plan must be TOML",
+        "calibrate links from it with `simulate calibrate --from-nccl-tests`",
     ),
     (
         r"(?:[^=\[#,;\t]*+[,;\t]){2}",
-        "is a table, and a plan is TOML",
-        "a score file names it as table: `simulate score FILE`",
+        "is a CSV or TSV table, but a plan must be TOML",
+        "reference it as table in a score file, and run `simulate score FILE`",
     ),
     (
         r"<system\b|<\?xml.*<system\b|.*nvidia-smi topo|(\x1b\[4m)?\s*GPU0\s",
-        "describes a node, and a plan is TOML",
-        "it goes into [cluster] of a plan as topology_file",
+        "is a node topology, but a plan must be TOML",
+        "reference it in a plan as cluster.topology_file",
     ),
-    (r"<", "is XML, and a plan is TOML", "a graph goes into [cluster.network] as file"),
+    (
+        r"<",
+        "is XML, but a plan must be TOML",
+        "reference a network graph in a plan as cluster.network.file",
+    ),
     (
         r"(---|\w+:(\s|$))",
-        "is YAML, and a plan is TOML",
-        "`simulate init` writes a plan",
+        "is YAML, but a plan must be TOML",
+        "create a plan with `simulate init`",
     ),
     (
         r"(import|from|def|class) \w+",
-        "is Python, and a plan is TOML",
+        "is Python, but a plan must be TOML",
         (
-            "from Python, `rehearsal.Plan.from_mapping` takes tables; `simulate import`"
-            " reads torchtitan's TOMLs, not its configurations in Python"
+            "build a plan in Python with `rehearsal.Plan.from_mapping`; `simulate"
+            " import` reads torchtitan's TOML configs, not its Python configs"
         ),
     ),
 )
@@ -60,8 +64,8 @@ _OPTION = re.compile(r"^[ \t\w./-]{0,80}?--[a-z][\w-]*[ =\n]", re.MULTILINE)
 def foreign_tables(tables: Mapping[str, object]) -> Fault | None:
     """What a TOML file is that is no plan, by its tables; None if that says nothing."""
     if {"job", "training"} <= tables.keys() and "cluster" not in tables:
-        remedy = "`simulate import` makes a plan of it"
-        return Fault("file", "is a configuration of torchtitan", remedy, 1, 1)
+        remedy = "convert it with `simulate import`"
+        return Fault("file", "is a torchtitan config, not a plan", remedy, 1, 1)
     return None
 
 

@@ -1,4 +1,4 @@
-"""Which name was meant by one that is not known: the nearest, or another's for it."""
+"""Suggestions for unknown keys and names: likely typos and other tools' names."""
 
 from __future__ import annotations
 
@@ -120,7 +120,9 @@ def unknown_path(key: str) -> Fault:
     """Fault of a dotted key that no plan has."""
     if key in SECTIONS:
         listed = ", ".join(f"{key}.{name}" for name in keys_in(key)[:2])
-        return Fault(key, "is a table", f"write one of its keys: {listed}, ...")
+        return Fault(
+            key, "is a table, not a key", f"use one of its keys: {listed}, ..."
+        )
     table, _, name = key.rpartition(".")
     known = table if table in SECTIONS else ""
     remedy = "`simulate schema --markdown` lists all keys"

@@ -1,4 +1,4 @@
-"""Plans that are too large for any reader, refused before anything looks at them."""
+"""Rejects oversized plans before they are parsed."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def oversized(text: str) -> Fault | None:
         if keys > _MOST_KEYS:
             return _fault(f"a table has more than {_MOST_KEYS} keys", number)
         if tables > _MOST_KEYS:
-            return _fault(f"it has more than {_MOST_KEYS} tables", number)
+            return _fault(f"the file has more than {_MOST_KEYS} tables", number)
         if _DEEP.match(line):
-            problem = f"a key or heading has more than {_MOST_NAMES} names"
+            problem = f"a dotted key or table header has more than {_MOST_NAMES} parts"
             return _fault(problem, number)
     return None
 
 
 def _fault(problem: str, line: int) -> Fault:
-    return Fault("file", problem, "no plan has so many", line, 1)
+    return Fault("file", problem, "that is beyond the limit for a plan", line, 1)

@@ -1,4 +1,4 @@
-"""Values that replace those of a plan file: `--set`, dotted keys, a score's rows."""
+"""Overrides of plan values: `--set`, dotted keys in Python, and score rows."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def parse_override(text: str, option: str = "--set") -> Override:
     key, equals, value = text.partition("=")
     given = f"{option} {text}"
     if not equals or not key.strip():
-        remedy = f"write {option} KEY=VALUE, such as {option} parallelism.tensor=4"
-        fault = Fault("", "has no key or no '='", remedy, given=given)
+        remedy = f"for example, {option} parallelism.tensor=4"
+        fault = Fault("", "is not of the form KEY=VALUE", remedy, given=given)
         raise PlanError([fault], "the command line")
     key = key.strip()
     return Override(canonical_key(key), parse_value(value), given, key)

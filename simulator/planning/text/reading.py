@@ -1,4 +1,4 @@
-"""A plan's text and overrides into checked sections, or every fault at its place."""
+"""Parses a plan and its overrides into validated sections, or located errors."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ class Kind(NamedTuple):
 TRAINING = Kind(
     ("model", "batch", "cluster"),
     ("collective", "similarity_search"),
-    "a plan of training takes none; take it out, or [model] and [batch]",
-    "here a plan of training is needed",
+    "remove it from this training plan, or remove [model] and [batch]",
+    "a training plan is required here",
 )
 _OF_TRAINING = (
     *("model", "batch", "parallelism", "training", "synchronization"),
@@ -62,14 +62,14 @@ _OF_TRAINING = (
 COLLECTIVE = Kind(
     ("collective", "cluster"),
     ("similarity_search", *_OF_TRAINING),
-    "a plan of one collective takes none; take it out, or [collective]",
-    "here a plan of one collective is needed",
+    "remove it from this collective benchmark, or remove [collective]",
+    "a collective benchmark plan is required here",
 )
 SIMILARITY_SEARCH = Kind(
     ("similarity_search", "cluster"),
     ("collective", *_OF_TRAINING),
-    "a plan of a similarity search takes none; take it out, or [similarity_search]",
-    "here a plan of a similarity search is needed",
+    "remove it from this similarity search, or remove [similarity_search]",
+    "a similarity search plan is required here",
 )
 
 
@@ -109,12 +109,14 @@ def read_sections(
         if name in TEXTS:
             sections[name] = printable(value) if isinstance(value, str) else value
             if not isinstance(value, str):
-                problem = f"takes text, got {shown(value)}"
-                faults.append(Fault(name, problem, "write it in quotes"))
+                problem = f"expected a string, got {shown(value)}"
+                faults.append(Fault(name, problem, "put it in quotes"))
         elif name in kind.foreign:
             tables = set(kind.required) - {"cluster"}
             remedy = kind.remedy if tables & content.keys() else kind.wanted
-            faults.append(Fault(name, "is a table of another kind of plan", remedy))
+            faults.append(
+                Fault(name, "this table belongs to a different kind of plan", remedy)
+            )
         elif name in _TOP:
             faults += _read_section(name, value, sections)
         else:

@@ -132,7 +132,7 @@ _WRITE: dict[str, tuple[str, ...]] = {
 
 _NO_TIME = "it does not affect step time, so remove it"
 ADVICE: dict[str, str] = {
-    **{name: f"write {what}" for what, names in _WRITE.items() for name in names},
+    **{name: f"set {what} instead" for what, names in _WRITE.items() for name in names},
     **dict.fromkeys(
         (
             *("gradient_accumulation_steps", "gradient_accumulation", "accumulation"),

@@ -1,4 +1,4 @@
-"""What is wrong with a text that is no TOML, and what to write instead."""
+"""Explains TOML syntax errors and suggests a fix."""
 
 from __future__ import annotations
 
@@ -36,31 +36,35 @@ def _advice(message: str, line: str) -> tuple[str, str, bool]:
     pair = _KEY_VALUE.match(line)
     key = pair[1].rstrip() if pair else "KEY"
     value = pair[2].partition("#")[0].strip() if pair else ""
-    quoted = f'write {key} = "{value}"'
+    quoted = f'set {key} = "{value}"'
     is_text = bool(value) and value[0] not in "\"'[{"
     if message.startswith("Illegal character"):
         if message.endswith("'\\n'"):
-            return "text without a closing quote", 'end it with "', False
-        escape = "in text, write it as an escape such as \\u0007"
+            return "unterminated string", 'close it with "', False
+        escape = "inside a string, use an escape such as \\u0007"
         return f"{message[:1].lower()}{message[1:]}", escape, False
     if message == "Cannot overwrite a value" or message.startswith("Duplicate inline"):
-        return f"{shown(key)} is given twice", "keep one of the two", True
+        return f"{shown(key)} is given twice", "remove one of them", True
     if message.startswith("Cannot declare"):
         return f"the table {line.strip()} is given twice", "merge the two", True
     if message == "Invalid value" and not value:
-        return f"{shown(key)} has no value", f"write {key} = VALUE", False
+        return f"{shown(key)} has no value", f"set {key} = VALUE", False
     if is_text and message in {
         "Invalid value",
         "Expected newline or end of document after a statement",
     }:
-        return f"{shown(value)} is text without quotes", quoted, False
+        return f"the string {shown(value)} is not quoted", quoted, False
     if message.startswith("Expected '=' after a key"):
         name, _, value = line.strip().partition(":")
         return (
-            "a key without a value",
-            f"write {name} = {value.strip() or 'VALUE'}",
+            "expected '=' after the key",
+            f"set {name} = {value.strip() or 'VALUE'}",
             False,
         )
     if message == "Invalid statement":
-        return "neither a [table] nor KEY = VALUE", "comments begin with #", False
+        return (
+            "expected a [table] header or KEY = VALUE",
+            "comments begin with #",
+            False,
+        )
     return f"{message[:1].lower()}{message[1:]}", "", False

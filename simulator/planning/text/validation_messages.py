@@ -1,4 +1,4 @@
-"""What the validator found, in our words: problem and remedy.
+"""Converts pydantic validation errors into a problem and a remedy.
 
 Pydantic's own sentences and class names never reach the reader. Messages that need to
 know a plan's keys are here, the others in `topologies.key_faults`.
@@ -87,7 +87,9 @@ def not_a_table(table: str, value: object) -> Fault:
     known = keys_in(table)
     more = ", ..." if len(known) > MOST_LISTED else ""
     keys = ", ".join(known[:MOST_LISTED]) + more
-    return Fault(table, f"takes a table, got {shown(value)}", f"its keys are: {keys}")
+    return Fault(
+        table, f"expected a table, got {shown(value)}", f"its keys are: {keys}"
+    )
 
 
 def faults_of(table: str, error: ValidationError) -> Iterator[Fault]:
@@ -120,7 +122,7 @@ def _fault(table: str, key: str, detail: ErrorDetails) -> Fault:
 def _wrong_length(bound: str, name: str) -> _Message:
     """Message for an array beyond the limit called `name`."""
     return lambda key, value, context: Fault(
-        key, f"takes {bound} {context[name]} numbers, got {len(value)}"
+        key, f"expected {bound} {context[name]} numbers, got {len(value)}"
     )
 
 
@@ -128,13 +130,13 @@ def _literal(key: str, value: object) -> Fault:
     name = key.rpartition(".")[2]
     allowed = allowed_at(key)
     if not isinstance(value, str):
-        problem = f"takes text, got {shown(value)}"
+        problem = f"expected a string, got {shown(value)}"
         return Fault(key, problem, f"allowed: {', '.join(allowed)}")
     if spelling := ELSEWHERE.get(key, {}).get(value.lower()):
-        problem = f"{shown(value)} is said by another key"
-        return Fault(key, problem, f"write {spelling}, and leave {name} out")
+        problem = f"{shown(value)} is configured with a different key"
+        return Fault(key, problem, f"set {spelling}, and remove {name}")
     if value.lower() in PLANNED.get(key, ()):
-        problem = f"{shown(value)} is not built yet"
+        problem = f"{shown(value)} is not supported"
         return Fault(key, problem, f"allowed: {', '.join(allowed)}")
     label = name.replace("_", " ")
     more = "`simulate list topologies`" if name == "topology" else ""
@@ -160,15 +162,19 @@ def allowed_at(key: str) -> list[str]:
 def _array(key: str, value: object, _: _Context) -> Fault:
     name = table_of(key)
     if name in ARRAYS:
-        problem = f"takes an array of tables, got {shown(value)}"
-        return Fault(key, problem, f"write [[{name}]] above each")
-    return Fault(key, f"takes an array, got {shown(value)}", f"such as {_ARRAYS[name]}")
+        problem = f"expected an array of tables, got {shown(value)}"
+        return Fault(key, problem, f"start each entry with [[{name}]]")
+    return Fault(
+        key, f"expected an array, got {shown(value)}", f"for example, {_ARRAYS[name]}"
+    )
 
 
 def _too_long(key: str, value: Any, context: _Context) -> Fault:
     is_tables = table_of(key) in ARRAYS
     what = "tables" if is_tables else "numbers"
-    return Fault(key, f"takes at most {context['max_length']} {what}, got {len(value)}")
+    return Fault(
+        key, f"expected at most {context['max_length']} {what}, got {len(value)}"
+    )
 
 
 _MESSAGES: dict[str, _Message] = {

@@ -173,25 +173,25 @@ def test_the_table_describes_every_family():
     ("family", "parameters", "message"),
     [
         ("tours", {}, "did you mean 'torus'"),
-        ("blob", {}, "one of ring, wheel"),
+        ("blob", {}, "allowed: ring, wheel"),
         ("ring", {"host": 3}, "it takes hosts"),
         ("ring", {}, "ring needs hosts"),
         ("ring", {"hosts": 1}, "at least 2"),
         ("wheel", {"hosts": 3}, "at least 4"),
         ("star", {"hosts": 1}, "at least 2"),
         ("full", {"hosts": 1}, "at least 2"),
-        ("torus", {"shape": []}, "list such as"),
-        ("mesh", {"shape": [0, 4]}, "list such as"),
+        ("torus", {"shape": []}, "list of positive sizes"),
+        ("mesh", {"shape": [0, 4]}, "list of positive sizes"),
         ("hypercube", {"dimension": 0}, "1 to 20"),
         ("fat-tree", {"k": 3}, "even"),
-        ("clos", CLOS | {"pods": 0}, "pods = 0"),
-        ("leaf-spine", {"leaves": 2, "hosts_per_leaf": 2, "spines": 0}, "spines = 0"),
+        ("clos", CLOS | {"pods": 0}, "pods must be above 0, got 0"),
+        ("leaf-spine", {"leaves": 2, "hosts_per_leaf": 2, "spines": 0}, "spines must"),
         ("dragonfly", {"a": 2, "h": 1, "p": 1, "g": 4}, "at most a · h"),
-        ("rail-optimized", RAILS | {"groups": 3}, "divides"),
-        ("rail-optimized", RAILS | {"groups": 2, "spines": 0}, "meet on spines"),
+        ("rail-optimized", RAILS | {"groups": 3}, "divisible"),
+        ("rail-optimized", RAILS | {"groups": 2, "spines": 0}, "at least 1 spine"),
         ("random", {"hosts": 1, "probability": 0.5}, "at least 2"),
         ("random", {"hosts": 5, "probability": 0.0}, "above 0"),
-        ("random", {"hosts": 50, "probability": 0.001}, "none of 100 samples"),
+        ("random", {"hosts": 50, "probability": 0.001}, "none of 100 random graphs"),
         ("random-regular", {"hosts": 5, "degree": 3}, "even"),
     ],
 )
@@ -204,7 +204,7 @@ def test_what_makes_no_network_is_refused(family, parameters, message):
     ("bandwidth", "latency"), [(0.0, 0.0), (math.inf, 0.0), (1.0, -1.0)]
 )
 def test_impossible_links_are_refused(bandwidth, latency):
-    with pytest.raises(GraphError, match="of a link"):
+    with pytest.raises(GraphError, match=r"link (bandwidth|latency) must be"):
         build("ring", hosts=4, bandwidth=bandwidth, latency=latency)
 
 

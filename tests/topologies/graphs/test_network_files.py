@@ -68,8 +68,8 @@ def edge(a, b, **more):
     ("content", "message"),
     [
         ("{", "Expecting"),
-        ("[]", "no list 'nodes'"),
-        ({"nodes": []}, "no list 'edges'"),
+        ("[]", "'nodes' is missing"),
+        ({"nodes": []}, "'edges' .* is missing"),
         ({"nodes": [{}], "edges": []}, "lacks id"),
         ({"nodes": nodes("a"), "edges": [{"source": "a"}]}, "lacks source or target"),
         ({"nodes": nodes("a", "a"), "edges": []}, "same id"),
@@ -92,7 +92,7 @@ def edge(a, b, **more):
                 "nodes": nodes("a", "b", "c"),
                 "edges": [edge("a", "b"), edge("b", "a"), edge("b", "c")],
             },
-            "no way back",
+            "no reverse edge",
         ),
         (
             {

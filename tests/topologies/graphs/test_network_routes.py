@@ -200,10 +200,10 @@ def test_loads_are_sums_over_pairs():
 @pytest.mark.parametrize(
     ("pairs", "options", "message"),
     [
-        ([(0, 9)], {}, "hosts are 0 … 3"),
-        ([(0, 1)], {"failed": [99]}, "links are 0 … 7"),
-        ([(0, 1)], {"paths": "up-down"}, "no tiers"),
-        ([(0, 1)], {"paths": "longest"}, "there are shortest"),
+        ([(0, 9)], {}, "host indices are 0 to 3"),
+        ([(0, 1)], {"failed": [99]}, "link indices are 0 to 7"),
+        ([(0, 1)], {"paths": "up-down"}, "requires switch tiers"),
+        ([(0, 1)], {"paths": "longest"}, "allowed paths: shortest"),
         ([(0, 1)], {"spread": "most"}, "one, split, hashed"),
     ],
 )
@@ -215,5 +215,5 @@ def test_routes_that_make_no_sense_are_refused(pairs, options, message):
 
 def test_only_grids_have_dimensions():
     network = build("ring", hosts=4, **LINK)
-    with pytest.raises(GraphError, match="no grid"):
+    with pytest.raises(GraphError, match="requires a torus or mesh"):
         routes(network, [(0, 1)], paths="dimension-order")

@@ -172,10 +172,10 @@ def test_devices_of_a_failed_adapter_take_the_next():
 
 def test_a_device_or_all_adapters_cut_off_are_named():
     node = node_of("switch", 4, 1, {})
-    with pytest.raises(GraphError, match="no links lead from device 0 to device 1"):
+    with pytest.raises(GraphError, match="no route from device 0 to device 1"):
         node_routes(replace(node, failed=(0,)))
     lost = replace(node, failed=node.network.links_between(5, 4))
-    with pytest.raises(GraphError, match="device 0 reaches no adapter"):
+    with pytest.raises(GraphError, match="device 0 has no route to a NIC"):
         adapter_shares(lost, node_routes(lost))
 
 
@@ -191,13 +191,18 @@ def test_the_table_describes_every_kind_of_node():
     ("family", "devices", "parameters", "message"),
     [
         ("swich", 8, {}, "unknown node 'swich'; did you mean 'switch'"),
-        ("switch", 0, {}, "at least 1 device"),
+        ("switch", 0, {}, "at least 1 GPU"),
         ("full", 4, {}, "full needs pcie_bandwidth"),
         ("hybrid-cube-mesh", 4, PCIE, "has 8"),
-        ("hybrid-cube-mesh", 8, PCIE | {"links": 5}, "6 links"),
-        ("pcie-dual-root", 8, {"adapters_on": "roof"}, "switch and socket"),
-        ("pcie-dual-root", 8, {"switches": -1}, "not less than 0"),
-        ("switch", 8, {"plx": 2}, "switch has no 'plx'; it takes pcie_bandwidth"),
+        ("hybrid-cube-mesh", 8, PCIE | {"links": 5}, "8 GPUs with 6"),
+        ("pcie-dual-root", 8, {"adapters_on": "roof"}, "allowed: switch, socket"),
+        ("pcie-dual-root", 8, {"switches": -1}, "cannot be negative"),
+        (
+            "switch",
+            8,
+            {"plx": 2},
+            "switch has no parameter 'plx'; it takes pcie_bandwidth",
+        ),
     ],
 )
 def test_what_makes_no_node_is_refused(family, devices, parameters, message):

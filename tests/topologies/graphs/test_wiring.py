@@ -67,9 +67,9 @@ def test_failed_links_are_gone_round_or_the_cut_is_named():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"paths": "up-down"}, "no tiers"),
-        ({"paths": "dimension-order"}, "no grid"),
-        ({"failed": (99,)}, "links are 0"),
+        ({"paths": "up-down"}, "requires switch tiers"),
+        ({"paths": "dimension-order"}, "requires a torus or mesh"),
+        ({"failed": (99,)}, "link indices are 0"),
         ({"spread": "most"}, "one, split, hashed"),
     ],
 )
@@ -142,7 +142,9 @@ def test_links_that_failed_one_way_count_in_the_bisection():
 
 
 def test_a_cut_network_has_no_figures_and_says_so():
-    expected = "ring of 4: cut, some hosts cannot reach each other, 2 failed cables"
+    expected = (
+        "ring of 4: partitioned, some hosts cannot reach each other, 2 failed links"
+    )
     assert expected == described("ring", (0, 1), (2, 3), hosts=4)
 
 
