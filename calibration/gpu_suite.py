@@ -96,11 +96,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--budget", type=float, default=600.0, help="Time limit in seconds.")
 @click.option("--device", type=click.Choice(["cuda", "cpu"]), default="cuda")
-@click.option("--grid", default="gpu", help="Which sizes to measure.")
+@click.option("--grid", default="gpu", help="Set of problem sizes to benchmark.")
 def _suite(folder: Path, budget: Seconds, device: str, grid: str) -> None:
-    """Measure kernels, steps, copies and splits on one NVIDIA GPU."""
+    """Benchmark kernels, training steps, copies and parallel layouts on one GPU."""
     if device == "cuda" and not torch.cuda.is_available():
-        problem = "torch sees no NVIDIA GPU; --device cpu --grid toy runs without"
+        problem = (
+            "torch finds no NVIDIA GPU; use --device cpu --grid toy to run without one"
+        )
         raise click.UsageError(problem)
     for row in run(folder, device, grid, budget)["summary"]:
         click.echo(row)

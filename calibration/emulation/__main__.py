@@ -70,11 +70,15 @@ def main(words: list[str] | None = None) -> int:
 
 
 @click.command("emulation")
-@click.option("--bandwidth", "rate", default="100 Mbit/s", help="Rate of every link.")
-@click.option("--seed", type=int, default=1, help="Seed of the flows.")
-@click.option("--rounds", type=int, default=3, help="Rounds on each graph.")
+@click.option(
+    "--bandwidth", "rate", default="100 Mbit/s", help="Bandwidth of each link."
+)
+@click.option("--seed", type=int, default=1, help="Random seed for the flows.")
+@click.option("--rounds", type=int, default=3, help="Number of rounds per topology.")
 @click.option("--queueing", type=click.Choice(["fair", "first-come"]), default="fair")
-@click.option("--unplug", is_flag=True, help="Finally unplug a cable of each graph.")
+@click.option(
+    "--unplug", is_flag=True, help="Finish by disconnecting one link of each topology."
+)
 def _demonstrate(
     rate: str,
     seed: int,
@@ -82,7 +86,7 @@ def _demonstrate(
     queueing: Literal["fair", "first-come"],
     unplug: bool,
 ) -> None:
-    """Predict and measure random flows on four emulated graphs."""
+    """Predict and measure random flows on four emulated topologies."""
     try:
         bandwidth = parse_quantity(rate, "B/s")
     except UnitError as error:
@@ -91,8 +95,8 @@ def _demonstrate(
     constants = measure_constants(bandwidth, shape)
     _say(f"seed {seed}, {shape}")
     _say(
-        f"two hosts: {format_quantity(constants.share * bandwidth, 'B/s', 4)} of "
-        f"payload, {constants.share / shape.payload_share:.4f} of what is shaped"
+        f"two hosts: {format_quantity(constants.share * bandwidth, 'B/s', 4)} payload"
+        f" throughput, {constants.share / shape.payload_share:.4f} of the shaped rate"
     )
     rng = Random(seed)  # noqa: S311 - no secrets
     _show(bandwidth, shape, constants, rng, rounds)
@@ -137,7 +141,7 @@ def _show_unplugged(bandwidth: BytesPerSecond) -> None:
                 _say(f"{family}: {error}")
             network.set_link(link, up=True)
             exchange(network, [flow])
-            _say(f"{family}: plugged in again, it carries")
+            _say(f"{family}: traffic flows again after the link is reconnected")
 
 
 def _drawn(rng: Random, num_hosts: int, bandwidth: BytesPerSecond) -> list[Flow]:

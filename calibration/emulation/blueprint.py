@@ -100,9 +100,9 @@ def ways(wiring: Wiring) -> Ways:
             known = onward[int(network.source[link])].setdefault(pair[1], link)
             if known != link:
                 raise EmulationError(
-                    f"traffic to {network.labels[pair[1]]} leaves over "
-                    f"{network.link_name(known)} and over {network.link_name(link)}; "
-                    "a namespace has one route to every host"
+                    f"traffic to {network.labels[pair[1]]} is routed over both "
+                    f"{network.link_name(known)} and {network.link_name(link)}, but a"
+                    " network namespace supports only one route per host"
                 )
     return Ways(onward, crossing)
 

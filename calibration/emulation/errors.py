@@ -22,4 +22,6 @@ class EmulationUnavailable(RehearsalError):  # noqa: N818 - says what holds
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
-        super().__init__(f"no emulated network on this machine: {reason}")
+        super().__init__(
+            f"network emulation is not available on this machine: {reason}"
+        )

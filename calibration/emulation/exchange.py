@@ -75,8 +75,8 @@ def exchange(
     lost = [flow for number, flow in enumerate(flows) if number not in ends]
     if lost:
         raise EmulationError(
-            f"{len(lost)} of {len(flows)} flows did not arrive, the first from host "
-            f"{lost[0].sender} to host {lost[0].receiver}{_unplugged(network)}"
+            f"{len(lost)} of {len(flows)} flows did not arrive; the first is from"
+            f" host {lost[0].sender} to host {lost[0].receiver}{_unplugged(network)}"
         )
     return [ends[number] - flow.start for number, flow in enumerate(flows)]
 
@@ -131,10 +131,10 @@ def _heard(
             for key, _ in waiting.select():
                 waiting.unregister(key.fileobj)
                 line = _opened(agents[key.data].stdout).readline()
-                answer = json.loads(line or '{"error": "it ran out of time"}')
+                answer = json.loads(line or '{"error": "timed out"}')
                 if isinstance(answer, dict) and "error" in answer:
                     raise EmulationError(
-                        f"the traffic of host {key.data} stopped: {answer['error']}"
+                        f"traffic on host {key.data} stopped: {answer['error']}"
                         f"{_unplugged(network)}"
                     )
                 answers.append(answer)
@@ -149,4 +149,4 @@ def _opened(file: IO[str] | None) -> IO[str]:
 def _unplugged(network: EmulatedNetwork) -> str:
     """Links that are down, to end a message; empty if there is none."""
     names = [network.wiring.link_name(link) for link in network.links_down()]
-    return f"; unplugged: {', '.join(names)}" if names else ""
+    return f"; disconnected links: {', '.join(names)}" if names else ""

@@ -37,11 +37,15 @@ tc qdisc add dev trial1 root handle 1: htb && tc filter add dev trial1 parent 1:
 tc qdisc add dev trial0 parent 1: handle 10: netem delay 1ms && echo netem
 """
 _LACKS = {
-    "namespaces": "its kernel gives no user and network namespaces to this user "
-    "(sysctl user.max_user_namespaces, or a container's seccomp profile)",
-    "veth": "its kernel has no virtual Ethernet pairs (module veth)",
-    "tbf": "its kernel has no token bucket filter (module sch_tbf)",
-    "forwarding": "/proc/sys cannot be written in a namespace, so none forwards",
+    "namespaces": (
+        "the kernel does not allow this user to create user and network namespaces"
+        " (check sysctl user.max_user_namespaces, or the container's seccomp profile)"
+    ),
+    "veth": "the kernel has no virtual Ethernet support (module veth)",
+    "tbf": "the kernel has no token bucket filter (module sch_tbf)",
+    "forwarding": (
+        "/proc/sys is read-only in a namespace, so IP forwarding cannot be enabled"
+    ),
 }
 
 
@@ -73,7 +77,7 @@ def command(name: str) -> str:
     path = shutil.which(name, path=search_path())
     if path is None:
         package = COMMANDS[name]
-        raise EmulationUnavailable(f"no command {name!r}; install {package}")
+        raise EmulationUnavailable(f"command {name!r} not found; install {package}")
     return path
 
 
@@ -114,7 +118,7 @@ def require(queueing: Queueing) -> Abilities:
         raise EmulationUnavailable(able.reason)
     if queueing == "fair" and not able.has_fair:
         raise EmulationUnavailable(
-            "its kernel cannot shape links fairly (modules sch_htb and cls_u32); "
-            "ask for first-come queueing"
+            "the kernel has no fair queueing support (modules sch_htb and cls_u32);"
+            " use first-come queueing instead"
         )
     return able

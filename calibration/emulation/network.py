@@ -39,7 +39,7 @@ from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.units import Seconds
 
 _ROOT = Path(rehearsal.__file__).parents[1]
-_CLOSED = "the emulated network is closed; use it in its block"
+_CLOSED = "the emulated network is closed; use it inside its `with` block"
 _LEAVE: Seconds = 10.0  # for processes to end, before an error says they did not
 
 
@@ -216,16 +216,18 @@ class EmulatedNetwork:
             file.flush()
             line = _opened(self._supervisor.stdout).readline()
         if not line:
-            raise EmulationError("the process that holds the emulated network is gone")
+            raise EmulationError("the emulated network's supervisor process has exited")
         answer = json.loads(line)
         if "error" in answer:
-            raise EmulationError(f"the emulated network: {answer['error']}")
+            raise EmulationError(f"network emulation failed: {answer['error']}")
         return answer["result"]
 
     def _host(self, host: int) -> int:
         if host not in self.hosts:
             last = self.hosts[-1]
-            raise EmulationError(f"there is no host {host}; they are 0 … {last}")
+            raise EmulationError(
+                f"host {host} does not exist; valid hosts are 0 … {last}"
+            )
         return host
 
 

@@ -116,7 +116,7 @@ def main() -> int:
     lines = [f"{'':16} {'found':>6} {'in use':>6}"]
     for name, found, used in zip(table["shared"], new, old, strict=False):
         lines.append(f"{name:16} {found:6.3f} {used:6.3f}")
-    lines.append("median error outside the fit")
+    lines.append("median held-out error")
     errors = [residuals(table, boards, values, is_fit=False) for values in (new, old)]
     for board, found, used in zip(boards, *errors, strict=True):
         medians = [np.median(np.abs(np.expm1(each))) for each in (found, used)]

@@ -179,7 +179,7 @@ class _Reader:
         for kind, name in given:
             if name not in wanted:
                 remedy = choices(name, wanted)
-                self.faults.add((kind, name), "is no constant of a profile", remedy)
+                self.faults.add((kind, name), "is not a profile constant", remedy)
             elif declared.count(name) > 1:
                 self.faults.add((kind, name), "is declared twice")
         for name in wanted:
@@ -197,7 +197,8 @@ class _Reader:
         for name, source in self.constants("same").items():
             if source not in followed:
                 self.faults.add(
-                    ("same", name), f"{source!r} is neither fitted nor fixed"
+                    ("same", name),
+                    f"{source!r} is neither a fitted nor a fixed constant",
                 )
 
     def check_numbers(self) -> None:

@@ -273,7 +273,7 @@ def _ranges(problem: KernelProblem, values: Mapping[str, float]) -> dict[str, st
     steps, profile = problem.table["steps"], problem.with_constants(values)
     ranges = left_out(steps, profile, step_rows(steps, profile))
     return {
-        name: f"  # {low:.4g} to {high:.4g} with any one row left out"
+        name: f"  # leave-one-out range {low:.4g} to {high:.4g}"
         for name, (low, high) in ranges.items()
     }
 
@@ -289,7 +289,7 @@ _NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
 @click.command("fitting.kernels", epilog="\b\nNAME:\n  " + "\n  ".join(_NAMES))
 @click.argument("name", metavar="NAME", type=click.Choice(_NAMES))
 def _fit(name: str) -> None:
-    """Run a declared kernel fit, and print its constants and errors."""
+    """Fit the kernel model NAME, and print its constants and errors."""
     problem = read_kernels(name)
     values = fit_all(problem)
     ranges = _ranges(problem, values)
@@ -300,8 +300,8 @@ def _fit(name: str) -> None:
     errors_of = problem.errors(values) if problem.kernels else {}
     for (kind, is_fit), errors in errors_of.items():
         lines.append(
-            f"{kind}, {'fitted on' if is_fit else 'outside the fit'}: {errors.rows}"
-            f" rows, MAPE {errors.mape:.1%}, bias {errors.bias:+.1%}"
+            f"{kind}, {'fitted' if is_fit else 'held out'}: {errors.rows} rows, MAPE "
+            f"{errors.mape:.1%}, bias {errors.bias:+.1%}"
         )
     click.echo("\n".join(lines))
 

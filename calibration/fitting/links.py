@@ -142,7 +142,7 @@ def profile_text(problem: LinkProblem, values: Sequence[float]) -> str:
     errors = np.abs(problem.times(values) / problem.measured - 1)
     heading = (
         f"Written by `python -m rehearsal.calibration.fitting.links {problem.name}`;",
-        f"its bounds stand in calibration/fits/links/{problem.name}.toml.",
+        f"parameter bounds are in calibration/fits/links/{problem.name}.toml.",
     )
     kept = {k: v for k, v in table.items() if k not in {"on", "loss_scale", "bounds"}}
     record = {
@@ -197,7 +197,7 @@ _NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
     type=click.Choice(_NAMES),
 )
 def _fit(names: Sequence[str]) -> None:
-    """Run declared link fits, and write their profiles."""
+    """Fit the link models NAME, and write their profiles."""
     for name in names:
         problem = read_problem(name)
         text = profile_text(problem, fit_links(problem))

@@ -25,8 +25,14 @@ __all__ = ["Fit", "fit", "fit_named", "main"]
 
 @click.command("fitting.profile", epilog=f"NAME: {', '.join(declared_names())}")
 @click.argument("name")
-@click.option("--output", type=FILE, help="Write here, not to topologies/profiles.")
-@click.option("--dry-run", is_flag=True, help="Print the profile, write nothing.")
+@click.option(
+    "--output",
+    type=FILE,
+    help="Output file. Default: the profile's file in topologies/profiles.",
+)
+@click.option(
+    "--dry-run", is_flag=True, help="Print the profile instead of writing it."
+)
 def _fit(name: str, output: Path | None, dry_run: bool) -> None:
     """Fit a profile's constants to published step times."""
     fitted = fit_named(name)

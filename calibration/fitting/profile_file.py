@@ -38,8 +38,9 @@ def summary(fitted: Fit) -> str:
         lines.append(f"{name} = {written(name, value)} ({spread})")
     low, high = fitted.interval()
     lines.append(
-        f"measured / predicted - 1, held out: {_percent(low)} to {_percent(high)}"
-        f"; loss {fitted.solution.cost:.2f} after {fitted.solution.evaluations} runs"
+        f"held-out interval, measured time relative to predicted: {_percent(low)} to "
+        f"{_percent(high)}; loss {fitted.solution.cost:.2f} after "
+        f"{fitted.solution.evaluations} evaluations"
     )
     return "\n".join(lines) + "\n"
 
@@ -72,7 +73,9 @@ def profile_text(fitted: Fit, date: str) -> str:
             f"{path.name}: {(fitted.rows.groups == number).sum()} rows"
             for number, path in enumerate(declaration.on)
         ],
-        "loss": "soft_l1 on log(predicted / measured), equal total weight a file",
+        "loss": (
+            "soft_l1 on log(predicted / measured), with equal total weight per file"
+        ),
         "loss_scale": declaration.loss_scale,
         "cost": round(fitted.solution.cost, 3),
         "folds": declaration.folds,
@@ -96,7 +99,7 @@ def profile_text(fitted: Fit, date: str) -> str:
     }
     heading = (
         f"Written by `{PROGRAM} {declaration.profile}`;",
-        f"its bounds stand in calibration/fits/{declaration.profile}.toml.",
+        f"parameter bounds are in calibration/fits/{declaration.profile}.toml.",
     )
     text = to_toml(tables, heading)
     parse_profile(declaration.profile, tomllib.loads(text))  # or it is no profile

@@ -83,7 +83,9 @@ def lowered_rows(files: Sequence[ScoreFile], profile: Profile) -> Rows:
             plan = row_plan(file, row)
             time = _step_time(row, plan) if isinstance(plan, Plan) else None
             if time is None or not isinstance(plan, Plan):
-                problem = "is fitted on, and has neither a step's time nor a rate"
+                problem = (
+                    "is marked for fitting, but has no measured step time or throughput"
+                )
                 faults.append(Fault(row.id, problem, given=row.place))
                 continue
             ids.append(f"{file.path}: {row.id}")
@@ -92,7 +94,9 @@ def lowered_rows(files: Sequence[ScoreFile], profile: Profile) -> Rows:
             measured.append(time)
             groups.append(number)
     if not ids and not faults:
-        faults.append(Fault("fit", "no row of these files is marked as fitted on"))
+        faults.append(
+            Fault("fit", "no row in these files is marked for fitting (fit = true)")
+        )
     if faults:
         raise PlanError(faults, ", ".join(file.path for file in files))
     return Rows(

@@ -60,7 +60,7 @@ def calibrate(  # noqa: PLR0913 - the options of a command
         Unavailable: there is no GPU.
     """
     if device == "cuda" and not torch.cuda.is_available():
-        raise Unavailable("torch sees no NVIDIA GPU")
+        raise Unavailable("torch finds no NVIDIA GPU")
     quieten()
     circumstances = conditions(device) | {"processes": str(processes)}
     say(f"this machine: {circumstances}")
@@ -107,7 +107,7 @@ def calibrate(  # noqa: PLR0913 - the options of a command
         if any(sweep.measured for sweep in sweeps.values()):
             place = draft.place(is_whole=False)
             draft.finish(text(), is_whole=False)
-            say(f"interrupted; what is finished is written to {place}")
+            say(f"interrupted; completed measurements were written to {place}")
         raise
     if not any(sweep.measured for sweep in sweeps.values()):
         raise KeyboardInterrupt

@@ -73,7 +73,7 @@ class Links(NamedTuple):
 def measured_links(device: str, say: Say) -> Links:
     """Constants of loopback from an exchange of two processes."""
     rows = exchanged(device)
-    say(f"links: {len(rows)} exchanges of two processes")
+    say(f"links: {len(rows)} transfer sizes between two processes")
     fit = {"loopback": fitted(rows)}
     shown = [
         {
@@ -195,7 +195,7 @@ def fitted(rows: Sequence[Row]) -> dict[str, str]:
     }
     table = {
         "base": "generic",
-        "basis": "an exchange of two processes",
+        "basis": "a send and receive between two processes",
         "links": {"loopback": first},
         "bounds": {f"links.loopback.{name}": given for name, given in _BOUNDS.items()},
     }

@@ -75,7 +75,7 @@ def profile_text(machine: Machine) -> str:
         },
     }
     heading = (
-        "Written by `simulate calibrate`. A plan names this file in cluster.device."
+        "Written by `simulate calibrate`. Set cluster.device to this file to use it."
     )
     return to_toml(content, [heading])
 
@@ -84,16 +84,19 @@ _ERROR = {
     "families": [],
     "low": -0.20,
     "high": 0.40,
-    "source": "it holds 26 of 29 steps of 11 networks on one machine, by kernels of"
-    " other networks (benchmarks/results/cpu-steps-2026-11-21.toml)",
+    "source": (
+        "covers 26 of 29 measured steps of 11 models on one machine, each predicted"
+        " from other models' kernel timings"
+        " (benchmarks/results/cpu-steps-2026-11-21.toml)"
+    ),
 }
 
 
 def _basis(machine: Machine) -> str:
     count = sum(len(sweep.measured) for sweep in machine.sweeps.values())
     return (
-        f"{count} kernels measured one by one on {machine.name},"
-        f" {machine.conditions['date']}; no whole step was fitted"
+        f"{count} kernels benchmarked individually on {machine.name}, "
+        f"{machine.conditions['date']}; not fitted to full training steps"
     )
 
 
@@ -144,7 +147,7 @@ def _device(machine: Machine, table: KernelTable) -> dict[str, Any]:
 
 def _source(machine: Machine) -> dict[str, str]:
     when = machine.conditions["date"]
-    how = f"fastest product and copy of `simulate calibrate`, {when}"
+    how = f"fastest GEMM and memory copy measured by `simulate calibrate`, {when}"
     return {"name": "measured", "locator": how, "how": "measured"}
 
 
@@ -159,7 +162,7 @@ def _kernels(table: KernelTable, sweep: Sweep) -> dict[str, Any]:
         "rate": _rate(table.rate),
         "bandwidth": format_quantity(table.bandwidth, "B/s", _DIGITS),
         "spread": round(sweep.spread(), _DIGITS),
-        "columns": "dimensions of the kernel [1], FLOP, bytes [B], median time [s]",
+        "columns": "kernel dimensions, FLOPs, bytes moved, median time [s]",
         "points": {
             function: Matrix([(*p.dims, p.flop, p.size, p.time) for p in points], ".6g")
             for function, points in sorted(table.points.items())

@@ -170,9 +170,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 @click.argument("out", type=FILE)
 @click.argument("name", type=click.Choice(sorted(STUDIES)), default="cpu")
 def _measure(profile: Path, out: Path, name: str) -> None:
-    """Time whole steps beside the predictions of PROFILE, and write them to OUT."""
+    """Time full training steps, compare with PROFILE's predictions, and write OUT."""
     if out.exists() and profile.exists() and out.samefile(profile):
-        raise click.UsageError(f"cannot write {out}: it is the profile")
+        raise click.UsageError(f"cannot write {out}: it is the input profile")
     quieten()
     begin, rows = time.monotonic(), []
     study, draft = Study(profile, say=lambda _: None), Draft(out)

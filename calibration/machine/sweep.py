@@ -88,7 +88,7 @@ class Sweep:
         name = f"operators of {model.name}, {samples} samples"
         recurrent = self._recurrent(model, samples)
         if recurrent:
-            self._each(f"products in {name}", iter(recurrent))
+            self._each(f"GEMMs in {name}", iter(recurrent))
         recorded = replays(model, samples, dtype=place.dtype, device=self.clock.device)
         device = self.clock.device
         step_end = updates(model, self.number_format, place.dtype, device)

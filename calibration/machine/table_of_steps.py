@@ -49,7 +49,8 @@ def steps_table(
         for model, samples in _by_turns(study):
             if time.monotonic() > end:
                 skipped.append(
-                    f"steps: {mode} {named(model)} x {samples}: no time left"
+                    f"steps: {mode} {named(model)} x {samples}: skipped, time budget"
+                    " used up"
                 )
                 continue
             plan = plan_of(model, samples, profile, precision=precision)

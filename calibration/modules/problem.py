@@ -52,8 +52,8 @@ class ModuleProblem:
         """
         if not len(inputs) or len(inputs) != len(targets):
             raise ValueError(
-                f"{len(inputs)} inputs and {len(targets)} targets; give one of each"
-                " for every sample"
+                f"got {len(inputs)} inputs and {len(targets)} targets; each sample"
+                " needs one of each"
             )
         self.name, self.rate, self.target = name, rate, target
         self.samples = len(inputs)

@@ -111,7 +111,7 @@ def module_of(operator: operators.Operator, recipe: Recipe) -> nn.Module:
     else:
         record, makers = operator, _OPERATORS
     if type(record) not in makers:
-        raise Uncovered(f"operator {operator.name!r}: nothing executes it yet")
+        raise Uncovered(f"operator {operator.name!r} has no PyTorch implementation yet")
     _refuse_unbalanced(record)
     return makers[type(record)](record, recipe)
 
@@ -122,11 +122,11 @@ def _refuse_unbalanced(record: object) -> None:
         return
     if record.capacity != 1:
         raise Uncovered(
-            f"operator {record.name!r}: capacity_factor {record.capacity} pads or drops"
-            " tokens; only 1 is executed"
+            f"operator {record.name!r}: capacity_factor {record.capacity} pads or"
+            " drops tokens; real runs only support 1"
         )
     if record.rows % record.experts:
         raise Uncovered(
-            f"operator {record.name!r}: {record.experts} experts do not divide the"
-            f" {record.rows} rows of a sample"
+            f"operator {record.name!r}: the {record.rows} routed tokens of a sample"
+            f" do not split evenly across {record.experts} experts"
         )

@@ -16,8 +16,8 @@ from rehearsal.topologies.device_file import UnknownName
 _NOISE = re.compile(r"nvidia|tesla|quadro|geforce|amd|instinct|oam|hbm\d\w?")
 _NETWORK = "infiniband-hdr"  # of GPUs that are not sold with a usual one
 _DEVICE = (
-    "add --set cluster.device=NAME with the nearest of `simulate list devices`, or with"
-    " the file of its data sheet"
+    "add --set cluster.device=NAME with the closest entry of `simulate list devices`,"
+    " or with a device TOML file"
 )
 _RANKS = "add --set cluster.nodes=N --set cluster.devices_per_node=N"
 
@@ -38,10 +38,12 @@ def cluster_of(log: Log, changes: Sequence[str], source: str) -> dict[str, Any]:
     if "device" not in table:
         table["device"] = known_device(log.device)
         if not table["device"]:
-            problem = f"the log's GPU, {log.device!r}, is not in the catalogue"
+            problem = f"the log's GPU, {log.device!r}, is not in the device catalogue"
             remedy = _DEVICE
             if not log.device:
-                problem = "the log has no header with the GPU and the number of ranks"
+                problem = (
+                    "the log has no header with the GPU name and the number of ranks"
+                )
                 remedy = f"{_RANKS} --set cluster.device=NAME"
             faults.append(Fault("cluster.device", problem, remedy))
     if (
@@ -49,7 +51,7 @@ def cluster_of(log: Log, changes: Sequence[str], source: str) -> dict[str, Any]:
         and not log.ranks
         and not {"nodes", "devices_per_node"} <= table.keys()
     ):
-        problem = "the log does not say the number of ranks"
+        problem = "the log does not state the number of ranks"
         faults.append(Fault("cluster.nodes", problem, _RANKS))
     if faults:
         raise PlanError(faults, source)
@@ -75,8 +77,8 @@ def _given(changes: Sequence[str]) -> dict[str, Any]:
         *path, name = change.key.split(".")
         is_table = change.key == "cluster.network"
         if path[:1] != ["cluster"] or len(path) > 2 or is_table:
-            remedy = "only keys of [cluster] say where a test ran"
-            fault = Fault(change.key, "is none of them", remedy, given=change.given)
+            remedy = "only cluster.* keys can describe where nccl-tests ran"
+            fault = Fault(change.key, "cannot be set here", remedy, given=change.given)
             raise PlanError([fault], "the command line")
         inner = table if len(path) == 1 else table.setdefault(path[1], {})
         inner[name] = change.value

@@ -67,7 +67,9 @@ def fit_log(
     """
     samples = [each for path in paths for each in _read(path, changes, say)]
     if len(samples) < _FEWEST:
-        problem = f"has {len(samples)} sizes, and a fit needs {_FEWEST}"
+        problem = (
+            f"has {len(samples)} message sizes, but a fit needs at least {_FEWEST}"
+        )
         raise PlanError([Fault("file", problem, "", 1, 1)], str(paths[0]))
     base = _base(samples[0].plan)
     profile, unseen = load_profile(base), samples[1::2]
@@ -94,7 +96,7 @@ def fit_log(
     }
     heading = (
         "Written by `simulate calibrate --from-nccl-tests`.",
-        "A plan names this file in cluster.profile.",
+        "Set cluster.profile to this file to use it.",
     )
     with whole_file(out) as file:
         file.write_text(to_toml(tables | {"fit": record}, heading), encoding="utf-8")
@@ -109,8 +111,9 @@ def fit_log(
     )
     if abs(off[worst]) > _POOR:
         say(
-            "warning: predictions near that size are as far off; if the cluster above"
-            " is not yours, correct it with --set cluster.KEY=VALUE"
+            "warning: predictions near that message size will have a similar error;"
+            " if the cluster described above is not yours, correct it with --set"
+            " cluster.KEY=VALUE"
         )
     return float(np.median(held_out)), float(np.median(before))
 
@@ -119,7 +122,9 @@ def _read(path: Path, changes: Sequence[str], say: Say) -> list[Sample]:
     """Rows of a log as plans, on a cluster whose links can be as fast."""
     log = read_log(read_text(path))
     if not log.rows:
-        problem = "has no row of nccl-tests: size, count, type, time and bandwidths"
+        problem = (
+            "has no nccl-tests result rows (size, count, type, time and bandwidths)"
+        )
         raise PlanError([Fault("file", problem, "", 1, 1)], str(path))
     cluster = cluster_of(log, changes, str(path))
     samples = _samples(log, cluster)
@@ -127,7 +132,7 @@ def _read(path: Path, changes: Sequence[str], say: Say) -> list[Sample]:
     longest = max(samples, key=lambda sample: sample.plan.collective.size)
     link = link_of(longest.plan)
     if longest.plan.num_ranks == 1:
-        problem = "is of one rank, which sends nothing"
+        problem = "is from a single rank, so it measures no communication"
         fault = Fault("file", problem, "run the test on two GPUs or more", 1, 1)
         raise PlanError([fault], str(path))
     needed = needed_share(longest, load_profile(_base(longest.plan)))
@@ -135,16 +140,16 @@ def _read(path: Path, changes: Sequence[str], say: Say) -> list[Sample]:
         return samples
     if link.name == HOST_MEMORY and "peer_to_peer" not in cluster:
         say(
-            "the log is faster than GPUs without peer-to-peer: the fit is for plans"
-            " with cluster.peer_to_peer = true"
+            "the log is too fast for GPUs without peer-to-peer access; use this"
+            " profile in plans with cluster.peer_to_peer = true"
         )
         return _samples(log, cluster | {"peer_to_peer": True})
     keys = "cluster.fabric"
     if "network" in cluster:
         keys = "cluster.network.link or cluster.network.adapters_per_node"
     say(
-        f"warning: the log is {needed:.2f} times as fast as the line rate of"
-        f" {link.name} here; name the real links with --set {keys}"
+        f"warning: the log shows {needed:.2f} times the line rate of the assumed"
+        f" link, {link.name}; specify the actual links with --set {keys}"
     )
     return samples
 
@@ -205,6 +210,6 @@ def command(paths: Sequence[Path], out: Path, changes: Sequence[str]) -> None:
 
     after, before = fit_log(paths, out, changes, say)
     say(
-        f"on sizes left out of a fit, its median error is {after:.1%};"
-        f" that of the device's own profile {before:.1%}"
+        f"median error on held-out message sizes: {after:.1%} with this fit, "
+        f"{before:.1%} with the device's built-in profile"
     )

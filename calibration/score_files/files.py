@@ -91,10 +91,10 @@ def _expanded(paths: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:
         path = Path(given)
         if path.is_dir():
             files = sorted(path.glob("*.toml"))
-            problem = "is a folder without score files (*.toml)"
+            problem = "is a directory with no score files (*.toml)"
         elif not path.exists() and any(sign in path.name for sign in "*?["):
             files = sorted(path.parent.glob(path.name))
-            problem = "is a pattern that no file matches"
+            problem = "this pattern matches no file"
         else:
             files, problem = [path], ""
         if not files:
@@ -133,7 +133,9 @@ def _is_score_file(reading: Reading) -> bool:
     """Report keys that no score file has, and kinds of file that are none."""
     mapping = reading.mapping
     if "plan" not in mapping and {"model", "cluster"} & mapping.keys():
-        remedy = "`simulate FILE` predicts it; a score file has it under [plan]"
+        remedy = (
+            "run `simulate FILE` to predict it, or put it under [plan] in a score file"
+        )
         reading.fault((), "is a plan, not a score file", remedy)
         return False
     reading.check_keys(mapping, _TOP, ())
@@ -141,7 +143,11 @@ def _is_score_file(reading: Reading) -> bool:
         reading.fault(("plan",), "the table is missing", "add [plan.model]")
     if ("table" in mapping) == ("row" in mapping):
         both = "table" in mapping
-        problem = "both a table and rows are given" if both else "there are no rows"
+        problem = (
+            "has both a CSV `table` and [[row]] entries"
+            if both
+            else "there are no rows"
+        )
         remedy = "keep one of the two" if both else "add [[row]], or table = FILE"
         reading.fault(("row",) if both else (), problem, remedy)
         return False
@@ -149,7 +155,11 @@ def _is_score_file(reading: Reading) -> bool:
         for key in _TABLE_ONLY:
             if key in mapping:
                 remedy = "fit = true belongs in [[row]]" if "fit" in key else ""
-                reading.fault((key,), "is about a table, and there is none", remedy)
+                reading.fault(
+                    (key,),
+                    "only applies to a CSV `table`, and this file has none",
+                    remedy,
+                )
     return True
 
 
@@ -180,7 +190,7 @@ def _read(reading: Reading) -> ScoreFile | None:
 def _table(reading: Reading) -> Table | None:
     name = reading.mapping["table"]
     if not isinstance(name, str):
-        reading.fault(("table",), f"takes the name of a file, got {shown(name)}")
+        reading.fault(("table",), f"must be a file name, got {shown(name)}")
         return None
     try:
         return read_table(Path(reading.source).parent / name)
@@ -193,13 +203,16 @@ def _check_references(reading: Reading, rows: list[Row]) -> None:
     known: set[str] = set()
     for row in rows:
         if row.id in known:
-            reading.fault_at(row.place, "id", f"{shown(row.id)} is given to two rows")
+            reading.fault_at(row.place, "id", f"{shown(row.id)} is used by two rows")
         known.add(row.id)
     for row in rows:
         named = next((name for name in SPEEDUPS if name in row.measured), None)
         if named and row.relative_to not in known:
-            problem = f"of {row.id} refers to {shown(row.relative_to)}"
-            remedy = 'add relative_to = "ID" of the row that is 1'
+            problem = (
+                f"of row {row.id} is relative to {shown(row.relative_to)}, which is"
+                " not a row id"
+            )
+            remedy = 'add relative_to = "ID" with the id of the baseline row'
             if row.relative_to:
                 remedy = choices(row.relative_to, sorted(known))
             reading.fault_at(row.place, named, problem, remedy)
@@ -215,8 +228,8 @@ def _baselines(reading: Reading, rows: list[Row]) -> Iterator[Baseline]:
             remedy = f"allowed: {CONSTANT_MFU}"
             reading.fault((*path, "compute"), f"unknown {shown(compute)}", remedy)
         elif compute and not any(row.is_fit for row in rows):
-            problem = "needs rows that it may be fitted on, and there are none"
-            reading.fault(path, problem, "mark some with fit = true, or fit_every")
+            problem = "needs rows to fit on, but none is marked"
+            reading.fault(path, problem, "mark rows with fit = true, or set fit_every")
         elif not compute:
             mape = _mape(reading, spec.get("mape"), path)
         count = spec.get("rows")
@@ -237,5 +250,5 @@ def _mape(reading: Reading, value: object, path: KeyPath) -> float:
         return 0.0
     if mape > _LARGEST_MAPE:
         remedy = f"write {mape / 100:g}, or '{mape:g} %'"
-        reading.fault(path, f"takes a fraction, got {mape:g}", remedy)
+        reading.fault(path, f"must be a fraction, got {mape:g}", remedy)
     return mape

@@ -63,7 +63,7 @@ class Reading:
             value = value.get(part, absent) if isinstance(value, dict) else value[part]
         if isinstance(value, dict):
             return value
-        self.fault(path, f"takes a table, got {shown(value)}")
+        self.fault(path, f"must be a table, got {shown(value)}")
         return {}
 
     def check_keys(
@@ -81,12 +81,12 @@ class Reading:
         known = plan_keys()
         if key not in known:
             remedy = choices(key, known, "`simulate schema`")
-            self.fault(path, f"{shown(key)} is no key of a plan", remedy)
+            self.fault(path, f"{shown(key)} is not a plan key", remedy)
 
     def is_quantity(self, name: str, path: KeyPath) -> bool:
         """Whether `name` may be measured, and report it if not."""
         if name in QUANTITIES:
             return True
         remedy = choices(name, list(QUANTITIES))
-        self.fault(path, f"{shown(name)} is nothing that is predicted", remedy)
+        self.fault(path, f"{shown(name)} is not a predicted quantity", remedy)
         return False

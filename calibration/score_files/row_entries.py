@@ -21,7 +21,9 @@ def entry_rows(reading: Reading) -> list[Row]:
     """The [[row]] entries of a file, in order."""
     given = reading.mapping["row"]
     if not isinstance(given, list) or not all(isinstance(r, dict) for r in given):
-        reading.fault(("row",), "takes tables", "write [[row]] above each")
+        reading.fault(
+            ("row",), "must be an array of tables", "start each row with [[row]]"
+        )
         return []
     text = reading.faults.text
     lines = [
@@ -40,7 +42,7 @@ def _row(reading: Reading, index: int, row: dict[str, Any], place: str) -> Row:
     for key, value in row.items():
         if key in _KEYS or (isinstance(value, str) and not nearest(key, _KEYS)):
             continue  # text beside the known keys is a remark
-        remedy = f"{choices(key, _KEYS)}, or remarks as text"
+        remedy = f"{choices(key, _KEYS)}; other keys must be text remarks"
         reading.fault((*path, key), f"unknown key {shown(key)}", remedy)
     overrides = dict(_flattened(reading.table((*path, "set"))))
     for key in overrides:
@@ -52,7 +54,7 @@ def _row(reading: Reading, index: int, row: dict[str, Any], place: str) -> Row:
     reference = row.get("relative_to", measured.get("relative_to"))
     is_fit = row.get("fit", False)
     if not isinstance(is_fit, bool):
-        problem = f"takes true or false, got {shown(is_fit)}"
+        problem = f"must be true or false, got {shown(is_fit)}"
         reading.fault((*path, "fit"), problem)
     return Row(
         id=str(row.get("id", f"row {index + 1}")),

@@ -38,8 +38,10 @@ def table_rows(reading: Reading, table: Table) -> list[Row]:
     derived = _derived(reading, table)
     is_fit = _fitted(reading, len(table.cells))
     if not any(target.key.startswith("measured.") for target in targets):
-        remedy = 'add such as time_ms = { to = "measured.step_time_s" }'
-        reading.fault(("columns",), "no column is measured", remedy)
+        remedy = 'add e.g. time_ms = { to = "measured.step_time_s" }'
+        reading.fault(
+            ("columns",), "no column is mapped to a measured quantity", remedy
+        )
     if reading.faults.found:
         return []
     reference = str(reading.mapping.get("relative_to", ""))
@@ -71,19 +73,19 @@ def _targets(reading: Reading, table: Table) -> list[_Target]:
         spec = {"to": given} if isinstance(given, str) else given
         if not isinstance(spec, dict) or not isinstance(spec.get("to"), str):
             remedy = 'write "model.hidden", or { to = "...", scale = 0.001 }'
-            problem = f"takes a key of the plan, got {shown(given)}"
+            problem = f"must be a plan key, got {shown(given)}"
             reading.fault(path, problem, remedy)
             continue
         reading.check_keys(spec, ("to", "scale"), path)
         key, scale = spec["to"], spec.get("scale", 1)
         if not is_number(scale) or scale <= 0:
-            reading.fault((*path, "scale"), f"takes a number, got {shown(scale)}")
+            reading.fault((*path, "scale"), f"must be a number, got {shown(scale)}")
             scale = 1
         named = column if column in table.columns else meant(column, table.columns)
         _check_column(reading, named or column, path, table)
         _check_target(reading, key, path)
         if key in (known.key for known in targets):
-            reading.fault(path, f"another column says {key} as well")
+            reading.fault(path, f"another column is already mapped to {key}")
         targets.append(_Target(named or column, key, scale))
     return targets
 
@@ -116,12 +118,12 @@ def _derived(reading: Reading, table: Table) -> list[_Target]:
         wanted = {"from", "divide_by"}, {"from", "multiply_by"}
         if not isinstance(spec, dict) or spec.keys() not in wanted:
             remedy = 'write { from = "gpus", divide_by = 8 }, or multiply_by'
-            reading.fault(path, "takes a column and one factor", remedy)
+            reading.fault(path, "needs a source column and exactly one factor", remedy)
             continue
         is_quotient = "divide_by" in spec
         given: Any = spec["divide_by" if is_quotient else "multiply_by"]
         if not is_number(given) or given <= 0:
-            reading.fault(path, f"takes a number above zero, got {shown(given)}")
+            reading.fault(path, f"must be a positive number, got {shown(given)}")
             continue
         _check_column(reading, spec["from"], path, table)
         factor = 1 / given if is_quotient else float(given)
@@ -134,21 +136,28 @@ def _fitted(reading: Reading, count: int) -> list[bool]:
     every = reading.mapping.get("fit_every")
     chosen = reading.mapping.get("fit_rows")
     if every is not None and chosen is not None:
-        reading.fault(("fit_rows",), "fit_every is given as well", "keep one")
+        reading.fault(
+            ("fit_rows",), "cannot be combined with fit_every", "remove one of them"
+        )
     if every is not None:
         if not is_whole(every) or every < 1:
-            problem = f"takes a whole number above zero, got {shown(every)}"
+            problem = f"must be a positive integer, got {shown(every)}"
             reading.fault(("fit_every",), problem)
             return [False] * count
         return [index % every == 0 for index in range(count)]
     if chosen is None:
         return [False] * count
     if not isinstance(chosen, list) or not all(map(is_whole, chosen)):
-        reading.fault(("fit_rows",), "takes row numbers from 0, such as [0, 3]")
+        reading.fault(
+            ("fit_rows",), "must be a list of zero-based row indices, such as [0, 3]"
+        )
         return [False] * count
     for index in chosen:
         if not 0 <= index < count:
-            problem = f"there is no row {index}: the table has {count}, from 0"
+            problem = (
+                f"row {index} does not exist: the table has {count} rows, numbered"
+                " from 0"
+            )
             reading.fault(("fit_rows",), problem)
     return [index in chosen for index in range(count)]
 
@@ -180,7 +189,7 @@ class _Cells:
                 self._fault(target.column, str(error))
         elif target.key == "fit":
             if cell.lower() not in {"true", "false", "1", "0", ""}:
-                self._fault(target.column, f"takes true or false, got {shown(cell)}")
+                self._fault(target.column, f"must be true or false, got {shown(cell)}")
             self.flags["fit"] = cell.lower() in {"true", "1"}
         elif not cell:
             return
@@ -201,7 +210,7 @@ class _Cells:
         """Set a plan key to a multiple of a cell; whole where the multiple is."""
         value: Any = whole(parse_value(cell))
         if not is_number(value) or not isfinite(value * target.scale):
-            self._fault(target.column, f"takes a number, got {shown(cell)}")
+            self._fault(target.column, f"must be a number, got {shown(cell)}")
             return
         product = value * target.scale
         is_whole_multiple = is_near_whole(product)

@@ -64,9 +64,9 @@ def read_table(path: Path) -> Table:
             if any(stripped):
                 rows.append((reader.line_num, stripped))
     except csv.Error as error:
-        raise _error(source, reader.line_num, f"is no CSV: {error}") from None
+        raise _error(source, reader.line_num, f"is not valid CSV: {error}") from None
     if not rows:
-        raise _error(source, 1, "is empty", "begin with a line of column names")
+        raise _error(source, 1, "is empty", "start with a header line of column names")
     rows = rows[_heading(rows) :]
     if reader.dialect.delimiter != ",":
         rows = _with_points(source, rows)
@@ -108,22 +108,24 @@ def _number(source: str, line: int, cell: str) -> str:
 
 
 def _ambiguous(source: str, line: int, cell: str, *meanings: str) -> PlanError:
-    problem = f"{cell!r} may mean {' or '.join(meanings)}"
-    return _error(source, line, problem, "write the one that is meant")
+    problem = f"{cell!r} is ambiguous: it may mean {' or '.join(meanings)}"
+    return _error(
+        source, line, problem, "write the intended value in one of these forms"
+    )
 
 
 def _table(source: str, rows: list[tuple[int, list[str]]]) -> Table:
     line, columns = rows[0]
     twice = sorted({name for name in columns if columns.count(name) > 1})
     if twice:
-        problem = f"the column {twice[0]!r} is there twice"
+        problem = f"duplicate column {twice[0]!r}"
         if not twice[0]:
             problem = "several columns have no name"
-        raise _error(source, line, problem, "begin with a line of column names")
+        raise _error(source, line, problem, "start with a header line of column names")
     faults = [
         Fault(
             "table",
-            f"has {len(cells)} cells, the heading has {len(columns)}",
+            f"has {len(cells)} cells, but the header has {len(columns)}",
             given=f"{source}:{line}:1",
         )
         for line, cells in rows[1:]

@@ -23,7 +23,7 @@ def positive(value: object, unit: str) -> float:
     number = _plain_number(value)
     if number is None:
         if not isinstance(value, str):
-            raise ValueError(f"takes a number, got {shown(value)}")
+            raise ValueError(f"must be a number, got {shown(value)}")
         if not value.strip():
             raise ValueError("is empty")
         try:
@@ -31,7 +31,7 @@ def positive(value: object, unit: str) -> float:
         except UnitError as error:
             raise ValueError(str(error)) from None
     if not math.isfinite(number) or number <= 0:
-        raise ValueError(f"must be above zero, got {shown(value)}")
+        raise ValueError(f"must be positive, got {shown(value)}")
     return number
 
 
@@ -49,7 +49,7 @@ def scaled(cell: str, unit: str, scale: float) -> float:
         return scale * number
     one_unit = _NUMBER.sub("1", cell, count=1)
     if not math.isclose(positive(one_unit, unit), scale):
-        problem = f"{shown(cell)} has a unit, and its column has scale = {scale:g}"
+        problem = f"{shown(cell)} has a unit, but its column also has scale = {scale:g}"
         raise ValueError(f"{problem}; remove the unit or the scale")
     return number
 

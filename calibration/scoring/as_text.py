@@ -28,28 +28,30 @@ def report_text(report: ScoreReport) -> str:
     parts = [_file_text(file, has_rows=report.has_rows) for file in report.files]
     if len(report.files) > 1:
         rows = [(file.file.title, *_cells(file.errors)) for file in report.files]
-        heading = ("outside the fit", *_HEADING[1:])
+        heading = ("held out", *_HEADING[1:])
         parts.insert(0, "\n".join(aligned([heading, *rows], num_left=1)))
     if covered := report.coverage_text():
         parts.append(covered)
     parts.append(
-        f"Errors are predicted / measured - 1, by the {report.engine} engine;"
-        " median and p90 are of their sizes."
+        f"Error = predicted / measured - 1 ({report.engine} engine); positive means"
+        " overestimated. MAPE, median and p90 use absolute errors."
     )
     if report.is_interrupted:
-        parts.append("Interrupted: rows after the last one shown are missing.")
+        parts.append("Interrupted: the remaining rows were not scored.")
     return "\n\n".join(parts)
 
 
 def _file_text(score: FileScore, *, has_rows: bool) -> str:
     lines = [score.file.title, f"  {score.file.path}"]
     if score.file.composed:
-        lines.append(f"  composed, not measured: {score.file.composed}")
-    table = [_HEADING, ("outside the fit", *_cells(score.errors))]
+        lines.append(
+            f"  summed from parts, not measured end to end: {score.file.composed}"
+        )
+    table = [_HEADING, ("held out", *_cells(score.errors))]
     if score.fit_errors:
-        table.append(("fitted on", *_cells(score.fit_errors)))
+        table.append(("fitted", *_cells(score.fit_errors)))
     table += [
-        (f"{name}, outside the fit", *_cells(errors))
+        (f"{name}, held out", *_cells(errors))
         for name, errors in score.other_errors().items()
     ]
     table += [_baseline_cells(baseline) for baseline in score.baselines]
@@ -60,15 +62,15 @@ def _file_text(score: FileScore, *, has_rows: bool) -> str:
         names = ", ".join(row.row.id for row in score.too_large[:_WORST])
         more = ", ..." if len(score.too_large) > _WORST else ""
         count = _count(len(score.too_large), "row")
-        lines.append(f"  {count} predicted not to fit in memory: {names}{more}")
+        lines.append(f"  {count} predicted to run out of memory: {names}{more}")
     scored = [row for row in score.rows if row.main]
     shown = scored if has_rows else _worst(scored)
     if shown:
-        lines.append("  every row" if has_rows else "  worst rows, outside the fit")
+        lines.append("  all rows" if has_rows else "  worst held-out rows")
         lines.append(_indented([_ROW_HEADING, *map(_row_cells, shown)]))
     if has_rows and scored:
         ids = ", ".join(row.row.id for row in _worst(scored))
-        lines.append(f"  worst outside the fit: {ids}")
+        lines.append(f"  worst held-out rows: {ids}")
     lines += [f"  {name}: {note}" for name, note in score.file.notes.items()]
     return "\n".join(lines)
 
@@ -115,7 +117,7 @@ def _baseline_cells(score: BaselineScore) -> tuple[str, ...]:
 def _row_cells(score: RowScore) -> tuple[str, ...]:
     assert score.main is not None
     main = score.main
-    mark = " (fitted on)" if score.row.is_fit else ""
+    mark = " (fitted)" if score.row.is_fit else ""
     return (
         f"{score.row.id}{mark}",
         _value(main.measured, main.quantity),

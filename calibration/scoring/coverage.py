@@ -49,7 +49,7 @@ def coverage_text(covered: Mapping[Kind, Covered]) -> str:
         (WORDS[kind], str(each.rows), f"{each.share:.0%}")
         for kind, each in covered.items()
     ]
-    heading = ("intervals that are to hold nine in ten", "rows", "inside")
+    heading = ("coverage of 90 % prediction intervals", "rows", "inside")
     return "\n".join(aligned([heading, *rows], num_left=1)) if rows else ""
 
 

@@ -185,15 +185,19 @@ def _row_score(
         names.sort(key=lambda name: name != file.quantity)
     comparisons = []
     absent = ", ".join(name for name in row.measured if name not in names)
-    reason = f"no {absent} is predicted of it" if absent else "nothing is measured"
+    reason = (
+        f"{absent} is not predicted for this plan"
+        if absent
+        else "the row has no measured value"
+    )
     for name in names:
         if name not in SPEEDUPS:
             value = predicted.quantity(name)
         elif row.relative_to == row.id:
-            reason = "speedups are relative to it"
+            reason = "it is the baseline for speedups"
             continue
         elif row.relative_to not in known:
-            reason = f"{row.relative_to}, which it is relative to, was not predicted"
+            reason = f"its baseline row {row.relative_to} has no prediction"
             continue
         else:
             rate = SPEEDUPS[name]

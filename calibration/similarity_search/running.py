@@ -150,15 +150,19 @@ def _faults(plan: SimilaritySearchPlan) -> Iterator[Fault]:
     search, devices = plan.similarity_search, plan.cluster.num_devices
     key = "similarity_search"
     if devices > 1:
-        problem = f"a search is run on one device, not on {devices}"
-        yield Fault("cluster.devices_per_node", problem, "such as 1")
+        problem = f"real runs of a similarity search support one device, got {devices}"
+        yield Fault("cluster.devices_per_node", problem, "use one node with one device")
     if search.vectors > MAX_VECTORS:
-        problem = f"a search is run among at most {MAX_VECTORS:,} vectors"
-        yield Fault(f"{key}.vectors", problem, "take fewer, and fewer cells")
+        problem = (
+            f"real runs of a similarity search support at most {MAX_VECTORS:,} vectors"
+        )
+        yield Fault(
+            f"{key}.vectors", problem, "reduce the numbers of vectors and cells"
+        )
     elif search.cells > search.vectors:
-        problem = f"a search is run in no more cells than its {search.vectors:,.0f}"
-        yield Fault(f"{key}.cells", f"{problem} vectors", "take fewer")
+        problem = f"the number of cells must not exceed the {search.vectors:,.0f}"
+        yield Fault(f"{key}.cells", f"{problem} vectors", "reduce the number of cells")
     for name in ("multi_index", "max_codes", "passing"):
         if getattr(search, name):
-            problem = "is predicted, and not run"
-            yield Fault(f"{key}.{name}", problem, "leave it out")
+            problem = "is not supported in real runs yet (only in simulation)"
+            yield Fault(f"{key}.{name}", problem, "remove the key")

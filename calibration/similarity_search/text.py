@@ -14,7 +14,7 @@ def search_text(measured: MeasuredSearch) -> str:
     rows = [
         ("", "predicted", "measured", "error"),
         (
-            "time a query",
+            "time per query",
             format_quantity(predicted, "s"),
             format_quantity(measured.query_time_s, "s"),
             f"{error:+.1%}",
@@ -26,9 +26,12 @@ def search_text(measured: MeasuredSearch) -> str:
             *aligned(rows, num_left=1),
             "",
             (
-                f"a query looked {measured.codes:,.0f} codes up,"
-                f" {measured.imbalance:.2f} times the mean of as many cells"
+                f"each query scanned {measured.codes:,.0f} codes, "
+                f"{measured.imbalance:.2f} times as many as with evenly filled cells"
             ),
-            f"this machine looks up {rate}: similarity_search.scan_rate of other plans",
+            (
+                f"measured scan rate: {rate}; set similarity_search.scan_rate to it to"
+                " model this machine"
+            ),
         ]
     )

@@ -52,7 +52,7 @@ from rehearsal.calibration.torch_engine.errors import RankError
 from rehearsal.simulator.cli.options import FILE
 
 _LINKS = "gloo-emulated"
-_LATER = "# These predictions are later than the runs: `again` made them."
+_LATER = "# These predictions were recomputed after the runs, by the `again` command."
 _KINDS = {"study": timed_plans, "real": real_plans, "apart": apart_plans}
 _COUNT = click.IntRange(min=1)
 _LINK_REPEATS, _STUDY_REPEATS, _ORDER_REPEATS = 9, 3, 5
@@ -67,20 +67,29 @@ def main(words: Sequence[str] | None = None) -> int:
 def _studies() -> None:
     """Measure emulated networks and compare them with predictions.
 
-    An interrupted study keeps the rows that have run; continue it with --resume.
+    An interrupted study keeps its completed rows; continue it with --resume.
     """
 
 
 def _study_options(command: Callable[..., None]) -> Callable[..., None]:
     options = (
-        click.option("--seed", type=int, default=1, help="Seed of the random plans."),
+        click.option(
+            "--seed", type=int, default=1, help="Random seed for generating plans."
+        ),
         click.option("--plans", type=_COUNT, default=40, help="Number of plans."),
         click.option(
-            "--repeats", type=_COUNT, default=_STUDY_REPEATS, help="Timed steps."
+            "--repeats",
+            type=_COUNT,
+            default=_STUDY_REPEATS,
+            help="Number of steps to time.",
         ),
-        click.option("--predict", is_flag=True, help="Only predict."),
-        click.option("--resume", is_flag=True, help="Keep all rows of the file."),
-        click.option("--write", type=FILE, help="File of all rows."),
+        click.option(
+            "--predict", is_flag=True, help="Predict the plans without running them."
+        ),
+        click.option(
+            "--resume", is_flag=True, help="Keep the rows already in the results file."
+        ),
+        click.option("--write", type=FILE, help="Results file."),
     )
     for option in reversed(options):
         command = option(command)
@@ -90,21 +99,23 @@ def _study_options(command: Callable[..., None]) -> Callable[..., None]:
 @_studies.command("links")
 @click.option("--repeats", type=_COUNT, default=_LINK_REPEATS, help="Runs per case.")
 def _links(repeats: int) -> None:
-    """Measure a cable between two hosts."""
+    """Measure one emulated link between two hosts."""
     for row in two_hosts.write(repeats):
         _print(f"{row['id']:40} {row['time_s']}")
     spent = []
     for sending in sending_cost.measure():
         spent.append(sending)
         case = f"{sending.pattern}-{sending.size}-{sending.rate}"
-        _print(f"{case}: {sending.cores:.3f} s of cores")
+        _print(f"{case}: {sending.cores:.3f} s of CPU time")
     results.write(sending_cost.NAME, sending_cost.report(spent))
 
 
 @_studies.command("orders")
-@click.option("--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Timed steps.")
+@click.option(
+    "--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Number of steps to time."
+)
 def _orders(repeats: int) -> None:
-    """Run rings in right and wrong orders."""
+    """Run ring all-reduce with topology-aware and mismatched rank orders."""
     factors = ring_orders.measure(ring_orders.CASES, repeats, _say_factor)
     results.write("ring-orders", ring_orders.report(factors))
 
@@ -118,7 +129,7 @@ def _say_factor(factor: ring_orders.Factor) -> None:
 
 @_studies.command("capacity")
 def _capacity() -> None:
-    """Measure the total rate at which this machine forwards."""
+    """Measure this machine's total packet forwarding rate."""
     points = []
     for point in capacity.measure():
         points.append(point)
@@ -129,7 +140,7 @@ def _capacity() -> None:
 @_studies.command("study")
 @_study_options
 def _timed(**options: Any) -> None:
-    """Predict random plans, then run them with timed kernels."""
+    """Predict random plans, then run them with sleeps in place of kernels."""
     _study(timed_plans, **options)
 
 
@@ -151,7 +162,9 @@ def _apart(**options: Any) -> None:
 
 @_studies.command("curves")
 @click.option("--seeds", type=_COUNT, default=10, help="Seeds per scheme.")
-@click.option("--resume", is_flag=True, help="Keep the runs of the file.")
+@click.option(
+    "--resume", is_flag=True, help="Keep the runs already in the results file."
+)
 def _curves(seeds: int, resume: bool) -> None:
     """Compare simulated loss curves with real ones."""
     path = results.FOLDER / f"{learning_curves.NAME}.toml"
@@ -173,10 +186,10 @@ def _curves(seeds: int, resume: bool) -> None:
 
 @_studies.command("again")
 @click.argument("which", type=click.Choice(tuple(_KINDS)))
-@click.option("--file", type=click.Path(path_type=Path), help="File of the rows.")
+@click.option("--file", type=click.Path(path_type=Path), help="Results file.")
 @click.option("--update", is_flag=True, help="Write the new predictions to the file.")
 def _again(which: str, file: Path | None, update: bool) -> None:
-    """Predict the measured rows again; print errors of both halves, and of all."""
+    """Predict the measured rows again; print errors for each half and overall."""
     kind = _KINDS[which]
     path = file or results.FOLDER / f"{kind.NAME}.toml"
     every = [
@@ -225,7 +238,7 @@ def _study(  # noqa: PLR0913 - the options of a command
         keep_backup(path)
     wanted = set(map(plan_key, drawn))
     if others := sum(plan_key(row) not in wanted for row in rows):
-        _print(f"kept {others} rows of plans that this study does not draw")
+        _print(f"kept {others} rows of plans that are not part of this study")
     for place, row in enumerate(rows):
         if row.seen is None and plan_key(row) in wanted:
             # The prediction is on disk before the run, and the result right after it.
@@ -266,7 +279,7 @@ def _say_errors(rows: Sequence[Row]) -> None:
     if errors is None:
         return
     if left := sum(row.seen is None for row in rows):
-        _print(f"{left} plans have not run to their end; see --resume")
+        _print(f"{left} plans did not finish; continue with --resume")
     _print(
         f"{errors.rows} plans, median error {errors.median:.1%}, "
         f"p90 {errors.p90:.1%}, bias {errors.bias:+.1%}, worst {errors.worst:+.1%} "
@@ -284,7 +297,7 @@ def _print(line: str) -> None:
 @_study_options
 @click.pass_context
 def _all(context: click.Context, /, **options: Any) -> None:
-    """Run links, study, real, apart, orders and capacity."""
+    """Run the subcommands links, study, real, apart, orders and capacity."""
     if not options["predict"]:
         context.invoke(_links)
         if code := links.main([_LINKS]):

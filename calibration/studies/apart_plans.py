@@ -148,7 +148,8 @@ def report(rows: Sequence[Row], seed: int) -> list[str]:
         "staleness_agrees": len(agreeing),
     }
     lines = results.head(
-        "Random plans of workers apart on emulated networks: predicted, then run.",
+        "Random plans of asynchronous and local-SGD schemes on emulated networks:"
+        " predicted, then run.",
         f"apart --seed {seed} --plans {len(rows)}",
     )
     lines += [*results.keys(counted), *error_tables(rows)]

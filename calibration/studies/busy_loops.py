@@ -67,7 +67,7 @@ def filled_cores() -> Iterator[Fillers]:
             theirs.close()  # so that its end is heard
         for ours, _ in pairs:
             if not ours.poll(_PATIENCE):
-                raise TimeoutError("the kernels that fill the cores do not begin")
+                raise TimeoutError("the background CPU load processes did not start")
             ours.recv()
         yield Fillers([ours for ours, _ in pairs])
     finally:

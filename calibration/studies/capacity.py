@@ -58,7 +58,10 @@ def _point(hosts: int, rate: int) -> Point:
 
 def report(points: list[Point]) -> list[str]:
     """Lines of a file."""
-    title = "Rings whose hosts all send at once: what this machine forwards."
+    title = (
+        "Total forwarding rate of this machine, with all hosts of a ring sending at"
+        " once."
+    )
     entries = (
         {
             "hosts": int(point.hosts),

@@ -226,7 +226,9 @@ def median_errors(runs: Iterable[Run]) -> dict[str, Ratio]:
 
 def report(runs: Sequence[Run], seeds: Count) -> list[str]:
     """Lines of a file."""
-    title = "Time to a loss, simulated and real, for every scheme."
+    title = (
+        "Simulated and measured time to a target loss, for each synchronization scheme."
+    )
     lines = results.head(title, f"curves --seeds {seeds}")
     lines += ["", "[median_error]", *results.keys(median_errors(runs))]
     return [*lines, *results.rows(run._asdict() for run in sorted(runs))]

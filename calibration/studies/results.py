@@ -85,7 +85,7 @@ def read(path: Path) -> dict[str, Any]:
         problem = f"its format is {tables['format']!r}; this version reads {FORMAT}"
         raise ResultsError(f"{path}: {problem}")
     if not isinstance(tables.get("row"), list):
-        raise ResultsError(f"{path}: not the results of a study: it has no [[row]]")
+        raise ResultsError(f"{path}: not a study results file: it has no [[row]]")
     return tables
 
 

@@ -139,7 +139,10 @@ def measure(
 
 def report(factors: Iterable[Factor]) -> list[str]:
     """Lines of a file."""
-    title = "A ring all-reduce in the right and in a wrong order, predicted and run."
+    title = (
+        "Ring all-reduce with topology-aware and mismatched rank orders: predicted,"
+        " then run."
+    )
     entries = (
         {
             "name": factor.case.name,

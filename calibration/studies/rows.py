@@ -212,7 +212,7 @@ def stored_rows(path: Path, names: Sequence[str]) -> list[Row]:
         try:
             rows.append(_stored_row(values, names, results.conditions(tables)))
         except (KeyError, TypeError, ValueError) as error:
-            problem = f"no key {error}" if isinstance(error, KeyError) else error
+            problem = f"missing key {error}" if isinstance(error, KeyError) else error
             raise results.ResultsError(f"{path}: row {number}: {problem}") from None
     return rows
 

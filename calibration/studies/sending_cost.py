@@ -208,7 +208,7 @@ def known() -> dict[str, str]:
 def report(rows: Iterable[Spent]) -> list[str]:
     """Lines of a file."""
     rows = list(rows)
-    title = "What messages of gloo on one cable take from the cores of two hosts."
+    title = "CPU time that Gloo spends on communication between two hosts on one link."
     load = results.keys({"load": round(os.getloadavg()[0], 2)})
     lines = [*results.head(title, "links"), *load, "", "[link]"]
     return [*lines, *results.keys(fitted(rows)), *results.rows(map(_entry, rows))]

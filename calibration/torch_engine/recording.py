@@ -131,7 +131,7 @@ class Recorder(TorchDispatchMode):
         if name in _SILENT:
             return
         if name not in _CALLS:
-            raise RunError(f"nothing is known of messages of {name}")
+            raise RunError(f"cannot record the communication of {name}")
         pattern, part = _CALLS[name]
         group = _group(values)
         if group.group_name in self.carriers:
@@ -139,7 +139,10 @@ class Recorder(TorchDispatchMode):
             return
         axis = self.axes.get(group.group_name)
         if axis is None:
-            raise RunError(f"{name} in a group without an axis")
+            raise RunError(
+                f"{name} ran in a process group that belongs to no parallelism"
+                " dimension"
+            )
         message = tree_leaves(values[part] if part else result)
         size = sum(tensor.nbytes for tensor in message)
         if pattern == "send" and axis == "context":

@@ -24,7 +24,7 @@ from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 
-_BEYOND = "is simulated, but not run yet"
+_BEYOND = "is not supported in real runs yet (only in simulation)"
 
 
 def refuse(plan: Plan, *, is_timed: bool = False) -> None:
@@ -39,12 +39,12 @@ def refuse(plan: Plan, *, is_timed: bool = False) -> None:
     """
     faults = list(_faults(plan))
     if plan.cluster.is_uneven and not is_timed:
-        problem = f"slower nodes: that {_BEYOND}"
-        remedy = "leave out stragglers, jitter and pauses"
+        problem = f"slowing down individual nodes {_BEYOND}"
+        remedy = "remove stragglers, jitter and pauses"
         faults.append(Fault("cluster", problem, remedy))
     if plan.synchronization.by_layer and is_timed:
-        problem = f"means by layer while kernels are waited for: that {_BEYOND}"
-        remedy = "leave it out, or write --compute real"
+        problem = f"layer-wise parameter averaging with --compute timed {_BEYOND}"
+        remedy = "remove the key, or use --compute real"
         faults.append(Fault("synchronization.by_layer", problem, remedy))
     if faults:
         raise PlanError(faults)
@@ -56,8 +56,8 @@ def _faults(plan: Plan) -> Iterator[Fault]:
         yield from apart_faults(plan)
     yield from _server_faults(plan)
     if plan.synchronization.compression is not None:
-        problem = f"{plan.synchronization.compression}: compression {_BEYOND}"
-        yield Fault("synchronization.compression", problem, "leave it out")
+        problem = f"{plan.synchronization.compression} gradient compression {_BEYOND}"
+        yield Fault("synchronization.compression", problem, "remove the key")
     yield from _model_faults(plan)
     yield from _token_faults(plan)
     yield from _tensor_faults(plan)
@@ -66,30 +66,45 @@ def _faults(plan: Plan) -> Iterator[Fault]:
     yield from _recompute_faults(mesh)
     yield from _divided_pipeline_faults(plan)
     if mesh.order != "tensor-data-pipeline":
-        yield Fault("parallelism.order", f"another {_BEYOND}", "leave it out")
+        yield Fault(
+            "parallelism.order", f"a non-default rank order {_BEYOND}", "remove the key"
+        )
     if mesh.passes_overlap and mesh.tensor * mesh.expert * mesh.context > 1:
-        problem = "a rank runs its passes one after the other, messages in the way"
-        remedy = "write false, and it is predicted so too"
+        problem = (
+            "real runs do not overlap one micro-batch's communication with another's"
+            " compute"
+        )
+        remedy = "set it to false, which also applies to the prediction"
         yield Fault("parallelism.overlap_passes", problem, remedy)
     if mesh.replicas == 1 and layers_by_neurons(mesh, plan.build_model()):
-        problem = "one replica has all neurons, and nothing to run by portions"
-        yield Fault("parallelism.layers", problem, 'leave split = "neurons" out')
+        problem = "splitting a layer by neurons needs more than one data-parallel rank"
+        yield Fault("parallelism.layers", problem, 'remove split = "neurons"')
     layers = plan.build_model().layers
     is_again = any(layer_settings(mesh, layer).recompute == "full" for layer in layers)
     if is_again and mesh.pipeline > 1 and SCHEDULES[mesh.schedule].has_parts:
-        problem = "torch computes a layer again for each weight of a second part"
-        remedy = "write recompute = none, or a schedule of whole backward passes"
+        problem = (
+            "with a split backward pass, PyTorch would recompute a layer for each"
+            " weight gradient"
+        )
+        remedy = (
+            'set recompute = "none", or use a schedule that does not split the'
+            " backward pass"
+        )
         yield Fault("parallelism.recompute", problem, remedy)
     is_one = mesh.tensor * mesh.pipeline * mesh.expert == 1
     is_whole = is_one and not mesh.zero and not is_served(plan)
     has_neurons = bool(layers_by_neurons(mesh, plan.build_model()))
     if plan.training.optimizer == "lbfgs" and (has_neurons or not is_whole):
         problem = (
-            "torch's L-BFGS multiplies whole gradients, of which a rank has a part"
+            "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
         )
-        yield Fault("training.optimizer", problem, "choose another")
+        yield Fault("training.optimizer", problem, "choose another optimizer")
     if plan.stage_times is not None:
-        yield Fault("stage_times", "times of passes are stated, not run", "remove them")
+        yield Fault(
+            "stage_times",
+            "a plan with fixed stage times cannot be run",
+            "remove the table",
+        )
 
 
 def _server_faults(plan: Plan) -> Iterator[Fault]:
@@ -98,20 +113,22 @@ def _server_faults(plan: Plan) -> Iterator[Fault]:
         return
     mesh, key = plan.parallelism, "synchronization.scheme"
     if mesh.tensor * mesh.context * mesh.pipeline > 1:
-        problem = f"parameter servers of replicas of several devices: that {_BEYOND}"
+        problem = (
+            f"a parameter server with tensor, context or pipeline parallelism {_BEYOND}"
+        )
         names = ("tensor", "context", "pipeline")
         keys = tuple(f"parallelism.{name}" for name in names)
-        yield Fault(key, problem, "write 1 for each of these", involves=keys)
+        yield Fault(key, problem, "set these degrees to 1", involves=keys)
     if plan.cluster.has_graph:
-        problem = f"parameter servers on a graph of links: that {_BEYOND}"
+        problem = f"a parameter server on an explicit network topology {_BEYOND}"
         keys = ("cluster.network.topology", "cluster.node")
-        yield Fault(key, problem, "leave the graph out", involves=keys)
+        yield Fault(key, problem, "remove the topology", involves=keys)
     if plan.synchronization.dedicated_servers:
-        problem = f"parameter servers on hosts of their own: that {_BEYOND}"
-        yield Fault("synchronization.dedicated_servers", problem, "write false")
+        problem = f"a parameter server on a dedicated host {_BEYOND}"
+        yield Fault("synchronization.dedicated_servers", problem, "set it to false")
     if plan.synchronization.sum_on == "devices":
-        problem = f"variables in equal parts on a node's devices: that {_BEYOND}"
-        yield Fault("synchronization.sum_on", problem, 'write "device" or "host"')
+        problem = f"sharding the reduction across a node's devices {_BEYOND}"
+        yield Fault("synchronization.sum_on", problem, 'use "device" or "host"')
 
 
 def _model_faults(plan: Plan) -> Iterator[Fault]:
@@ -121,7 +138,7 @@ def _model_faults(plan: Plan) -> Iterator[Fault]:
         if isinstance(operator, Elementwise) and operator.function is None:
             problem = f"{operator.name!r} of {model.name} {_BEYOND}"
             other = f"{model.name}-no-aux"
-            remedy = f"try {other}" if other in NETWORKS else "try another network"
+            remedy = f"try {other}" if other in NETWORKS else "try another model"
             yield Fault("model.name", problem, remedy)
             break
     for key in ("precision", "gradient_precision", "parameter_precision"):
@@ -134,18 +151,21 @@ def _model_faults(plan: Plan) -> Iterator[Fault]:
 def _sum_faults(mesh: ParallelismSection) -> Iterator[Fault]:
     """Ways of summing gradients that are not run."""
     if mesh.sum_whole:
-        problem = f"whole gradients that are summed to keep parts: that {_BEYOND}"
-        yield Fault("parallelism.sum_whole", problem, "leave it out")
+        problem = f"all-reducing full gradients before sharding them {_BEYOND}"
+        yield Fault("parallelism.sum_whole", problem, "remove the key")
 
 
 def _recompute_faults(mesh: ParallelismSection) -> Iterator[Fault]:
     """Ways of computing activations again that are not run."""
     if mesh.recompute in BY_OPERATORS:
-        problem = f"{mesh.recompute}: recomputation by operators {_BEYOND}"
+        problem = f"{mesh.recompute}: per-operator activation checkpointing {_BEYOND}"
         yield Fault("parallelism.recompute", problem, "allowed: none, selective, full")
     if mesh.recompute_divided:
-        problem = f"parts of kept inputs on tensor ranks: that {_BEYOND}"
-        yield Fault("parallelism.recompute_divided", problem, "leave it out")
+        problem = (
+            "partitioning checkpointed activations across tensor-parallel ranks "
+            f"{_BEYOND}"
+        )
+        yield Fault("parallelism.recompute_divided", problem, "remove the key")
 
 
 def _token_faults(plan: Plan) -> Iterator[Fault]:
@@ -155,28 +175,36 @@ def _token_faults(plan: Plan) -> Iterator[Fault]:
         read = {name for names in layer.reads.values() for name in names}
         if read & {FIRST_TOKEN, LAST_TOKEN} and (mesh.sequence or mesh.context > 1):
             key = "parallelism.sequence" if mesh.sequence else "parallelism.context"
-            problem = f"the {layer.name} reads one token, which one rank has: that "
-            remedy = f"write {'false' if mesh.sequence else 1}"
+            problem = (
+                f"layer '{layer.name}' reads a single token; sharding its sequence "
+            )
+            remedy = f"set it to {'false' if mesh.sequence else 1}"
             yield Fault(key, problem + _BEYOND, remedy)
     if mesh.sequence and mesh.context > 1:
         for index, rule in enumerate(mesh.layers):
             if rule.context:
-                problem = f"whole samples beside sequence parallelism: that {_BEYOND}"
+                problem = (
+                    "a per-layer context setting combined with sequence parallelism "
+                    f"{_BEYOND}"
+                )
                 key = f"parallelism.layers[{index}].context"
-                yield Fault(key, problem, "write sequence = false, or leave it out")
+                yield Fault(key, problem, "set sequence = false, or remove the key")
     if not is_balanced(plan):
-        problem = "a rank's tokens have more rows for some experts than for others"
-        remedy = "write a longer sequence, or fewer experts"
+        problem = (
+            "real runs need balanced routing, but a rank's tokens do not split evenly"
+            " across the experts"
+        )
+        remedy = "use a longer sequence or fewer experts"
         yield Fault("model.sequence_length", problem, remedy)
     if mesh.expert_neighbours > 1:
-        problem = f"tokens that nodes pass on: that {_BEYOND}"
-        yield Fault("parallelism.expert_neighbours", problem, "write 1")
+        problem = f"forwarding tokens to experts through intermediate nodes {_BEYOND}"
+        yield Fault("parallelism.expert_neighbours", problem, "set it to 1")
     if mesh.has_whole_experts:
-        problem = f"tensor ranks that have experts of their own: that {_BEYOND}"
-        yield Fault("parallelism.expert_tensor", problem, "leave it out")
+        problem = f"placing different experts on the tensor-parallel ranks {_BEYOND}"
+        yield Fault("parallelism.expert_tensor", problem, "remove the key")
     if mesh.expert_imbalance > 1:
-        problem = "routes that are run are balanced"
-        yield Fault("parallelism.expert_imbalance", problem, "write 1")
+        problem = "real runs always use balanced expert routing"
+        yield Fault("parallelism.expert_imbalance", problem, "set it to 1")
 
 
 def _tensor_faults(plan: Plan) -> Iterator[Fault]:
@@ -184,26 +212,34 @@ def _tensor_faults(plan: Plan) -> Iterator[Fault]:
     mesh, tensor = plan.parallelism, plan.parallelism.tensor
     for layer in plan.build_model().layers:
         if tensor > 1 and any(each.split is Split.PLACES for each in layer.operators):
-            problem = f"{tensor} ranks would divide places of {layer.name}; that "
-            yield Fault("parallelism.tensor", problem + _BEYOND, "write 1")
+            problem = f"spatial partitioning of {layer.name} across {tensor} ranks "
+            yield Fault("parallelism.tensor", problem + _BEYOND, "set it to 1")
             return
         for before, operator in pairwise(layer.operators):
             heads = getattr(operator, "function", None)
             if isinstance(heads, LatentHeads) and tensor > 1:
-                problem = f"{tensor} ranks would sum gradients of what heads share; "
-                yield Fault("parallelism.tensor", f"{problem}that {_BEYOND}", "write 1")
+                problem = f"MLA with tensor parallelism ({tensor} ranks) "
+                yield Fault("parallelism.tensor", f"{problem}{_BEYOND}", "set it to 1")
                 return
             if isinstance(heads, HeadGains) and tensor > 1 and not mesh.sequence:
-                problem = f"gains of heads that {tensor} ranks divide: their sum "
-                remedy = "write true, or tensor = 1"
+                problem = (
+                    f"QK norm on {tensor} tensor-parallel ranks without sequence"
+                    " parallelism "
+                )
+                remedy = "set it to true, or set tensor = 1"
                 yield Fault("parallelism.sequence", problem + _BEYOND, remedy)
                 return
             if not isinstance(heads, Heads) or not isinstance(before, Linear):
                 continue
             groups = before.columns // ((heads.per_group + 2) * heads.width)
             if groups % tensor:
-                problem = f"{tensor} ranks would copy {groups} key-value heads; that "
-                yield Fault("parallelism.tensor", problem + _BEYOND, f"write {groups}")
+                problem = (
+                    f"replicating {groups} KV heads across {tensor} tensor-parallel"
+                    " ranks "
+                )
+                yield Fault(
+                    "parallelism.tensor", problem + _BEYOND, f"set it to {groups}"
+                )
                 return
 
 
@@ -215,32 +251,42 @@ def _layer_state_faults(plan: Plan) -> Iterator[Fault]:
             continue
         key = f"parallelism.layers[{index}].zero"
         if mesh.zero < 3 or rule.zero or mesh.pipeline * mesh.expert > 1:
-            problem = f"{rule.zero} beside zero = {mesh.zero}: that {_BEYOND}"
-            remedy = "run are zero = 0 beside 3, without a pipeline or divided experts"
+            problem = (
+                f"a layer at ZeRO stage {rule.zero} in a plan with zero = {mesh.zero}"
+                f" {_BEYOND}"
+            )
+            remedy = (
+                "real runs support only stage-0 layers under zero = 3, without"
+                " pipeline or expert parallelism"
+            )
             yield Fault(key, problem, remedy)
         elif training.precision not in {"tf32", kept_precision(plan)}:
-            problem = f"0, with parameters in {kept_precision(plan)} beside others"
-            problem += f" that are gathered in {training.precision}: that {_BEYOND}"
-            yield Fault(key, problem, 'write precision = "fp32"')
+            problem = (
+                f"mixing unsharded {kept_precision(plan)} parameters with sharded ones"
+            )
+            problem += f" that are all-gathered in {training.precision} {_BEYOND}"
+            yield Fault(key, problem, 'set precision = "fp32"')
 
 
 def _state_faults(plan: Plan) -> Iterator[Fault]:
     """Ways of dividing states that torch has not, or that are not run."""
     mesh = plan.parallelism
     if mesh.gather != "layer":
-        problem = f"{mesh.gather}: gathering weights by themselves {_BEYOND}"
-        yield Fault("parallelism.gather", problem, "leave it out")
+        problem = f"{mesh.gather}: all-gathering each weight separately {_BEYOND}"
+        yield Fault("parallelism.gather", problem, "remove the key")
     yield from _layer_state_faults(plan)
     yield from _sum_faults(mesh)
     is_in_buckets = mesh.zero == 2 or (mesh.zero == 1 and mesh.overlap_gather)
     is_in_buckets = is_in_buckets and mesh.replicas > 1
     if is_in_buckets and mesh.pipeline * mesh.expert > 1:
-        problem = f"dividing buckets of stages or experts {_BEYOND}"
-        remedy = "write zero = 1 and overlap_gather = false"
+        problem = (
+            f"bucketed gradient sharding with pipeline or expert parallelism {_BEYOND}"
+        )
+        remedy = "set zero = 1 and overlap_gather = false"
         yield Fault("parallelism.zero", problem, remedy)
     if is_in_buckets and mesh.shard == 1:
-        problem = "one rank has all states, and nothing to divide"
-        yield Fault("parallelism.shard", problem, "write zero = 0")
+        problem = "the shard group has one rank, so there is nothing to shard"
+        yield Fault("parallelism.shard", problem, "set zero = 0")
 
 
 def _divided_pipeline_faults(plan: Plan) -> Iterator[Fault]:
@@ -249,27 +295,32 @@ def _divided_pipeline_faults(plan: Plan) -> Iterator[Fault]:
     if mesh.zero < 3 or mesh.pipeline == 1 or mesh.replicas == 1:
         return
     if mesh.reduce_each:
-        problem = "torch's pipelines sum divided gradients once a step"
-        yield Fault("parallelism.reduce_each", problem, "leave it out")
+        problem = "PyTorch pipelines reduce-scatter FSDP gradients only once per step"
+        yield Fault("parallelism.reduce_each", problem, "remove the key")
     is_dropped = mesh.reshard or any(rule.reshard for rule in mesh.layers)
     if is_dropped and SCHEDULES[mesh.schedule].has_parts:
-        problem = "torch finds no weights in the second part of a backward pass"
-        yield Fault("parallelism.reshard", problem, "write false")
+        problem = (
+            "PyTorch cannot compute deferred weight gradients after the parameters"
+            " are resharded"
+        )
+        yield Fault("parallelism.reshard", problem, "set it to false")
     is_tied = any(layer.tied_to is not None for layer in plan.build_model().layers)
     if is_tied and set(mesh.placement[0]) & set(mesh.placement[-1]):
-        problem = "two stages of a rank share a table, which torch would divide twice"
-        yield Fault("parallelism.zero", problem, "write zero = 0 or 1")
+        problem = (
+            "two stages on one rank share tied embeddings, which FSDP would shard twice"
+        )
+        yield Fault("parallelism.zero", problem, "set zero = 0 or 1")
 
 
 def _simulated_faults(plan: Plan) -> Iterator[Fault]:
     """What of states and parameters is simulated alone."""
     mesh = plan.parallelism
     if mesh.expert > 1 and mesh.zero and mesh.shard < mesh.replicas:
-        problem = f"hybrid groups of experts: that {_BEYOND}"
-        yield Fault("parallelism.shard", problem, "leave it out")
+        problem = f"HSDP with expert parallelism {_BEYOND}"
+        yield Fault("parallelism.shard", problem, "remove the key")
     if plan.model.adapter_rank:
-        problem = f"adapters: that {_BEYOND}"
-        yield Fault("model.adapter_rank", problem, "leave it out")
+        problem = f"LoRA {_BEYOND}"
+        yield Fault("model.adapter_rank", problem, "remove the key")
     if plan.training.optimizer in {"adam-8bit", "adafactor", "muon"}:
-        problem = f"{plan.training.optimizer}: that {_BEYOND}"
-        yield Fault("training.optimizer", problem, "choose another")
+        problem = f"the {plan.training.optimizer} optimizer {_BEYOND}"
+        yield Fault("training.optimizer", problem, "choose another optimizer")

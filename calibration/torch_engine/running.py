@@ -109,8 +109,8 @@ def run(plan: Plan, options: Options = Options()) -> Measured:
     is_dedicated = plan.synchronization.dedicated_servers
     if options.network == "emulated" and is_dedicated and plan.cluster.has_graph:
         raise UnrunnableError(
-            "--network emulated has hosts for dedicated servers on a switch only; "
-            "leave it out, or write synchronization.dedicated_servers = false"
+            "--network emulated supports dedicated servers only on a switch topology;"
+            " remove the option, or set synchronization.dedicated_servers = false"
         )
     is_joining = "RANK" in os.environ and "WORLD_SIZE" in os.environ
     if not is_joining:
@@ -162,12 +162,12 @@ def _refuse_files(plan: Plan, options: Options) -> None:
     for name in (name for name, path in given.items() if path is not None):
         if not plan.synchronization.spec.is_relaxed or options.compute == "timed":
             raise UnrunnableError(
-                f"{name} is for workers that exchange parameters; choose another "
-                "synchronization.scheme, or leave it out"
+                f"{name} requires a scheme that exchanges parameters, such as"
+                " local-sgd; change synchronization.scheme, or remove the option"
             )
     path = options.checkpoint
     if path is not None and (path.is_dir() or not os.access(path.parent, os.W_OK)):
-        raise UnrunnableError(f"--checkpoint {path}: no file can be written there")
+        raise UnrunnableError(f"--checkpoint {path}: the path is not writable")
 
 
 def _kept(path: Path | None, plan: Plan) -> str:
@@ -175,7 +175,7 @@ def _kept(path: Path | None, plan: Plan) -> str:
     if path is None or not path.exists():
         return ""
     steps = load(path, plan).steps
-    return f"--resume {path} goes on from what was learnt in {steps} steps"
+    return f"use --resume {path} to continue from the checkpoint at step {steps}"
 
 
 def _refuse_many(plan: Plan, options: Options) -> None:
@@ -187,14 +187,14 @@ def _refuse_many(plan: Plan, options: Options) -> None:
     count, cores = num_processes(plan), os.cpu_count() or 1
     if count > _MOST_RANKS:
         raise UnrunnableError(
-            f"{count} ranks would each be a process of this machine, which takes at "
-            f"most {_MOST_RANKS}; make the cluster smaller, or start them by torchrun"
+            f"the plan has {count} ranks, but at most {_MOST_RANKS} processes can be"
+            " started locally; use a smaller cluster, or launch with torchrun"
         )
     if options.compute == "real" and plan.world_size > _RANKS_PER_CORE * cores:
         raise UnrunnableError(
-            f"{plan.world_size} ranks would compute on {cores} cores of this machine, "
-            f"which takes at most {_RANKS_PER_CORE} a core; make the cluster smaller, "
-            "start them by torchrun, or write --compute timed"
+            f"the plan has {plan.world_size} ranks for {cores} CPU cores, but the"
+            f" limit is {_RANKS_PER_CORE} ranks per core; use a smaller cluster,"
+            " launch with torchrun, or use --compute timed"
         )
 
 
@@ -246,9 +246,9 @@ def world_of(plan: Plan, options: Options) -> Iterator[World]:
 def _timed(plan: Plan, options: Options) -> Measured:
     """Run a plan's messages on an emulated network while its kernels are waited for."""
     if options.data is not None:
-        raise UnrunnableError("--compute timed reads no samples; leave --data out")
+        raise UnrunnableError("--compute timed reads no data; remove --data")
     if options.network != "emulated":
-        raise UnrunnableError("--compute timed needs --network emulated")
+        raise UnrunnableError("--compute timed requires --network emulated")
     job: Job = prepare(plan, is_folded=False)
     timed = import_module("rehearsal.calibration.torch_engine.timed.running").run_timed(
         job, repeats=options.steps

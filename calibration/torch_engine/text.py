@@ -12,14 +12,14 @@ def report(measured: Measured) -> str:
     step = format_quantity(measured.step_time_s, "s")
     period = measured.period
     timed = f"{len(measured.times) * period} steps"
-    steps = f"{timed} after {measured.warm_up} of warm-up"
+    steps = f"{timed} after {measured.warm_up} warm-up steps"
     lines = [
         f"{'step time':<24}{step}  ({low} … {high}, {steps})",
-        f"{'samples a second':<24}{measured.samples_per_s:.4g}",
+        f"{'samples/s':<24}{measured.samples_per_s:.4g}",
         f"{'ranks':<24}{measured.world_size}",
     ]
     lines += [
-        f"  rank {death.rank} {death.how}; the others went on"
+        f"  rank {death.rank} {death.how}; the other ranks continued"
         for death in measured.deaths
     ]
     if measured.parts:
@@ -28,11 +28,11 @@ def report(measured: Measured) -> str:
             lines.append(f"  {word:<22}{format_quantity(value, 's')}")
     if measured.memory_peak_bytes is not None:
         peak = format_memory(measured.memory_peak_bytes)
-        lines.append(f"{'live tensors, peak':<24}{peak}")
+        lines.append(f"{'peak tensor memory':<24}{peak}")
     if measured.losses:
         first, last = measured.losses[0], measured.losses[-1]
         lines.append(f"{'loss':<24}{first:.4g} → {last:.4g}")
-    lines.append(f"ledger of {f'{period} steps' if period > 1 else 'a step'}")
+    lines.append(f"communication per {f'{period} steps' if period > 1 else 'step'}")
     lines += [
         f"  {row.op:<20}{row.axis:<14}{row.count:>6}"
         f"{format_quantity(row.bytes, 'B'):>12}"

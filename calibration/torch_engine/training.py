@@ -75,7 +75,7 @@ def measure(trainer: Trainer | Host, task: Assignment, member: Member) -> Report
         step = trainer.ready(number)
         trainer.meet()
         times.append(timed(step))
-    member.tell("the step looked at")
+    member.tell("the profiled step")
     last = task.warm_up + 1 + task.steps
     spans = trainer.profiled(last) if task.is_profiled else ()
     member.tell("the end")

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.torch_engine.measurement import Measured
 from rehearsal.calibration.torch_engine.running import Options, as_run, run
 from rehearsal.simulator.api import Result, simulate
+from rehearsal.simulator.output.reporting.terms import counted
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.topologies.units import Bytes, Ratio, format_quantity
@@ -183,7 +184,7 @@ class Validation:
         head = f"{'plan':<{width}}  {'predicted':>11}  {'measured':>11}  {'error':>8}"
         return "\n".join(
             [
-                f"{head}  ledger",
+                f"{head}  communication",
                 *(_line(comparison, width) for comparison in self.comparisons),
             ]
         )
@@ -222,7 +223,7 @@ def _table(comparison: Comparison) -> str:
     for row in comparison.rows:
         name = row.name.removesuffix("_s").replace("_", " ")
         if row.name == "samples_per_s":
-            name = "samples a second"
+            name = "samples/s"
         figures = (
             f"{_said(row.predicted, row.unit):>14}{_said(row.measured, row.unit):>14}"
         )
@@ -232,16 +233,17 @@ def _table(comparison: Comparison) -> str:
         " … ".join(format_quantity(end, "s") for end in interval) for interval in both
     ]
     num_steps = len(comparison.measured.times) * comparison.measured.period
-    worth = "nine of ten" if comparison.predicted.is_interval_measured else "assumed"
+    worth = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
     lines += [
+        "error = predicted / measured - 1",
         "",
-        f"interval predicted      {spans[0]} ({worth})",
-        f"interval measured       {spans[1]} ({num_steps} steps)",
+        f"predicted interval      {spans[0]} ({worth})",
+        f"measured interval       {spans[1]} ({num_steps} steps)",
         "",
         *_ledger_lines(comparison),
     ]
     lines += [
-        f"rank {death.rank} {death.how}; the others went on"
+        f"rank {death.rank} {death.how}; the other ranks continued"
         for death in comparison.measured.deaths
     ]
     return "\n".join(lines)
@@ -257,14 +259,21 @@ def _ledger_lines(comparison: Comparison) -> list[str]:
             f"{_sent(row)}, {format_quantity(mean, 'B')} predicted on average"
             for row, mean in by_chance.items()
         ]
-        head = ["left to chance:"] if chance else []
-        return ["ledger: equal, in bytes and counts", *equal, *head, *chance]
-    lines = ["ledger: UNEQUAL"]
+        head = ["randomized communication (not compared exactly):"] if chance else []
+        return [
+            "communication: equal to the prediction in bytes and call counts",
+            *equal,
+            *head,
+            *chance,
+        ]
+    lines = ["communication: UNEQUAL to the prediction"]
     for ours, theirs in comparison.unequal:
         row = ours or theirs
         assert row is not None, "one of them is there"
         said = [
-            f"{ledger_row.count} of {ledger_row.bytes:.0f} B" if ledger_row else "none"
+            f"{ledger_row.bytes:.0f} B in {counted(ledger_row.count, 'call')}"
+            if ledger_row
+            else "none"
             for ledger_row in (ours, theirs)
         ]
         lines.append(f"  {row.op} {row.axis}: predicted {said[0]}, sent {said[1]}")

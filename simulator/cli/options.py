@@ -41,7 +41,9 @@ def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
             continue
         real = os.path.realpath(path)
         if real in taken:
-            raise click.UsageError(f"cannot write {path}: it is also {taken[real]}")
+            raise click.UsageError(
+                f"cannot write {path}: the same path is used as {taken[real]}"
+            )
         taken[real] = "another output"
 
 

@@ -39,7 +39,7 @@ def test_one_search_predicts_another(plan):
     assert measured.predicted.query_time_s == pytest.approx(
         measured.query_time_s, rel=0.6
     )
-    assert "this machine looks up" in search_text(measured)
+    assert "measured scan rate" in search_text(measured)
 
 
 def test_it_says_what_to_install(plan, monkeypatch):

@@ -231,13 +231,13 @@ def test_only_fit_rows_are_lowered(tmp_path):
         (
             "[fixed.host_step]",
             "[fixed.step]",
-            "fixed.step: is no constant of a profile",
+            "fixed.step: is not a profile constant",
         ),
         ('low = "0.2"', 'low = "0.95"', "needs 0 < low < start < high"),
         ('low = "0.2"', 'low = "20 GB"', "'20 GB' is a data size"),
         ('low = "0.2"', "", "fitted.scores_efficiency.low: is missing"),
         ("folds = 5", "", "folds: is missing"),
-        ('= "links.nvlink-3.start"', '= "nothing"', "neither fitted nor fixed"),
+        ('= "links.nvlink-3.start"', '= "nothing"', "neither a fitted nor a fixed"),
     ],
 )
 def test_faults_of_a_declaration(tmp_path, old, new, message):

@@ -237,9 +237,9 @@ def test_names_of_drivers(name, device):
     [
         (log(device="NVIDIA RTX A4500"), [], "A4500.*--set cluster.device="),
         ("\n".join(table(line(60, 0.59), 16)), [], "number of ranks"),
-        ("nothing\n", [], "no row of nccl-tests"),
-        (log(dict(list(MEASURED.items())[:3])), [], "a fit needs 4"),
-        (log(), ["batch.micro=1"], "is none of them"),
+        ("nothing\n", [], "no nccl-tests result rows"),
+        (log(dict(list(MEASURED.items())[:3])), [], "a fit needs at least 4"),
+        (log(), ["batch.micro=1"], "cannot be set here"),
         (log(), ["cluster.device=h1000"], "unknown device"),
     ],
 )

@@ -144,7 +144,7 @@ def test_a_speedup_is_a_ratio_of_throughputs(score, truth):
         )
     )
     one, two = report.files[0].rows
-    assert (one.main, one.reason) == (None, "speedups are relative to it")
+    assert (one.main, one.reason) == (None, "it is the baseline for speedups")
     assert two.main.error == pytest.approx(-0.5)
     assert report.files[0].errors.rows == 1
 
@@ -197,7 +197,7 @@ def test_what_is_not_predicted_of_such_a_plan_is_named(score, truth):
     report = score(row("both", both, 1.0) + row("one", "collective_time_s", 1.0))
     file = report.to_json()["files"][0]
     assert (file["rows"], file["scored_rows"], file["invalid_rows"]) == (2, 1, 0)
-    assert "one: no collective_time_s is predicted of it" in report.text()
+    assert "one: collective_time_s is not predicted for this plan" in report.text()
 
 
 def test_only_invalid_rows(score):

@@ -67,7 +67,7 @@ def test_a_unit_in_a_cell_is_not_scaled_again(write, cell):
 def test_a_unit_that_contradicts_the_scale_is_refused(write):
     said = faults_of(write(TABLE + COLUMNS, "batch,micro,time_ms\n64,64,9 s\n"))
     assert "rows.csv:2" in said
-    assert "has a unit, and its column has scale = 0.001" in said
+    assert "has a unit, but its column also has scale = 0.001" in said
 
 
 def test_a_scaled_plan_key_takes_finite_numbers_in_any_spelling(write):
@@ -76,7 +76,7 @@ def test_a_scaled_plan_key_takes_finite_numbers_in_any_spelling(write):
     assert row.overrides["batch.global"] == 2048
     for cell in ("nan", "inf"):
         table = f"batch,micro,time_ms\n{cell},64,9\n"
-        assert "takes a number" in faults_of(write(text, table))
+        assert "must be a number" in faults_of(write(text, table))
 
 
 def test_rows(write):
@@ -182,16 +182,16 @@ def test_folders_and_patterns(write):
         (ROW, 1, "plan: the table is missing"),
         (PLAN + ROW + "fitt = true\n", 16, "row.fitt: unknown key 'fitt'"),
         (PLAN + "[[row]]\nid = 'a'\n", 13, "row.measured: is missing"),
-        (PLAN + ROW + "fit = 'yes'\n", 16, "row.fit: takes true or false"),
+        (PLAN + ROW + "fit = 'yes'\n", 16, "row.fit: must be true or false"),
         (
             PLAN + ROW + 'set = { "batch.macro" = 3 }\n',
             16,
-            "row.set.batch.macro: 'batch.macro' is no key of a plan; did you mean",
+            "row.set.batch.macro: 'batch.macro' is not a plan key; did you mean",
         ),
         (
             PLAN + "[[row]]\nmeasured = { steptime = 1 }\n",
             13,
-            "row.measured.steptime: 'steptime' is nothing that is predicted",
+            "row.measured.steptime: 'steptime' is not a predicted quantity",
         ),
         (
             PLAN + '[[row]]\nmeasured = { step_time_s = "3 furlongs" }\n',
@@ -203,16 +203,16 @@ def test_folders_and_patterns(write):
             13,
             "'3 GB' is a data size, expected a time",
         ),
-        (PLAN + "[[row]]\nmeasured = { step_time_s = 0 }\n", 13, "must be above zero"),
+        (PLAN + "[[row]]\nmeasured = { step_time_s = 0 }\n", 13, "must be positive"),
         (PLAN + "[[row]]\nmeasured = { speedup = 2 }\n", 12, "relative_to"),
-        (PLAN + ROW + ROW, 17, "id: 'a' is given to two rows"),
+        (PLAN + ROW + ROW, 17, "id: 'a' is used by two rows"),
         (PLAN + "[baselines]\nx = 14.73\n" + ROW, 13, "write 0.1473, or '14.73 %'"),
         (
             PLAN + '[baselines.x]\ncompute = "constant-mfu"\n' + ROW,
             12,
-            "needs rows that it may be fitted on",
+            "needs rows to fit on",
         ),
-        ("fit_every = 3\n" + PLAN + ROW, 1, "is about a table, and there is none"),
+        ("fit_every = 3\n" + PLAN + ROW, 1, "only applies to a CSV `table`"),
         ("[plan\n", 1, "syntax"),
     ],
 )
@@ -229,12 +229,12 @@ def test_faults_have_a_place(write, text, line, message):
         (TABLE + COLUMNS, None, "rows.csv:1:1: table: cannot be read"),
         (TABLE + COLUMNS, "", "rows.csv:1:1: table: is empty"),
         (TABLE + COLUMNS, b"\xe9", "rows.csv:1:1: table: is not UTF-8"),
-        (TABLE + COLUMNS, "a,a\n1,2\n", "rows.csv:1:1: table: the column 'a' is there"),
-        (TABLE + COLUMNS, 'batch,micro,time_ms\n1,"2,3\n', "is no CSV"),
+        (TABLE + COLUMNS, "a,a\n1,2\n", "rows.csv:1:1: table: duplicate column 'a'"),
+        (TABLE + COLUMNS, 'batch,micro,time_ms\n1,"2,3\n', "is not valid CSV"),
         (
             TABLE + COLUMNS,
             CSV + "1,2\n",
-            "rows.csv:5:1: table: has 2 cells, the heading has 4",
+            "rows.csv:5:1: table: has 2 cells, but the header has 4",
         ),
         (
             TABLE + COLUMNS.replace("time_ms", "time"),
@@ -244,14 +244,14 @@ def test_faults_have_a_place(write, text, line, message):
         (
             TABLE + COLUMNS.replace("batch.global", "batch.globe"),
             CSV,
-            "score.toml:15:1: columns.batch: 'batch.globe' is no key of a plan",
+            "score.toml:15:1: columns.batch: 'batch.globe' is not a plan key",
         ),
         (
             TABLE + COLUMNS.replace("scale", "factor"),
             CSV,
             "columns.time_ms.factor: unknown key 'factor'",
         ),
-        (TABLE + '[columns]\nbatch = "batch.global"\n', CSV, "no column is measured"),
+        (TABLE + '[columns]\nbatch = "batch.global"\n', CSV, "no column is mapped"),
         (
             TABLE + COLUMNS,
             CSV.replace("128,64,4", "128,64,fast"),
@@ -262,12 +262,12 @@ def test_faults_have_a_place(write, text, line, message):
             CSV.replace("128,64,4", "128,64,"),
             "rows.csv:3:1: time_ms: is empty",
         ),
-        ("fit_rows = [7]\n" + TABLE + COLUMNS, CSV, "there is no row 7"),
-        ("fit_every = 0\n" + TABLE + COLUMNS, CSV, "takes a whole number above zero"),
+        ("fit_rows = [7]\n" + TABLE + COLUMNS, CSV, "row 7 does not exist"),
+        ("fit_every = 0\n" + TABLE + COLUMNS, CSV, "must be a positive integer"),
         (
             TABLE + COLUMNS + '[derived]\n"cluster.nodes" = { from = "gpu" }\n',
             CSV,
-            "takes a column and one factor",
+            "needs a source column and exactly one factor",
         ),
     ],
 )

@@ -53,7 +53,7 @@ def test_an_output_replaces_no_input_or_other_output(folder, simulate, command):
     before = contents(folder)
     code, _, said = simulate(*command.split())
     assert (code, contents(folder)) == (2, before)
-    assert "it is also" in said
+    assert "the same path is used as" in said
 
 
 def test_an_interrupted_search_writes_beside_older_files(folder, simulate, monkeypatch):

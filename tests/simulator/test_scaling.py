@@ -235,8 +235,8 @@ def test_where_nothing_can_run_the_answer_says_so(gpt):
         ({}, "has no key to sweep"),
         ({"cluster.nods": [1]}, "did you mean cluster.nodes?"),
         ({NODES: []}, "has no values"),
-        ({NODES: "1,2"}, "takes a list of values, got '1,2'"),
-        ({NODES: 8}, "takes a list of values, got 8"),
+        ({NODES: "1,2"}, "must be a list of values, got '1,2'"),
+        ({NODES: 8}, "must be a list of values, got 8"),
     ],
 )
 def test_a_request_that_means_nothing_is_refused_as_a_whole(resnet, over, answer):

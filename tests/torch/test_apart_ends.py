@@ -78,7 +78,7 @@ def test_workers_go_on_without_one_that_ends_and_the_result_names_it():
     measured = measured_of(SERVED, 1, answers)
     assert len(measured.times) == 4
     assert measured.to_json()["deaths"] == [{"rank": 1, "how": answers[1].how}]
-    assert "rank 1 was killed by SIGKILL; the others went on" in report(measured)
+    assert "rank 1 was killed by SIGKILL; the other ranks continued" in report(measured)
 
 
 @pytest.mark.parametrize(
@@ -160,11 +160,11 @@ def test_a_checkpoint_without_states_of_optimizers_is_read(tmp_path):
     ("content", "said"),
     [
         (None, "No such file"),
-        (b"not an archive", "this is no checkpoint"),
-        ({"format": FORMAT, "steps": 1}, "it has 0 parameters"),
-        ({"format": FORMAT + 1, "steps": 1}, f"this version reads {FORMAT}"),
-        ({"weights": np.ones(3)}, "this is no checkpoint"),
-        ({"format": FORMAT, "steps": 1, "states/adam": 1}, "this is no checkpoint"),
+        (b"not an archive", "not a checkpoint file"),
+        ({"format": FORMAT, "steps": 1}, "checkpoint has 0 parameters"),
+        ({"format": FORMAT + 1, "steps": 1}, f"this version reads format {FORMAT}"),
+        ({"weights": np.ones(3)}, "not a checkpoint file"),
+        ({"format": FORMAT, "steps": 1, "states/adam": 1}, "not a checkpoint file"),
     ],
 )
 def test_what_is_no_checkpoint_of_a_plan_is_refused_in_a_sentence(
@@ -196,5 +196,5 @@ class Unwritable:
 
 def test_only_workers_that_exchange_parameters_keep_them(tmp_path):
     plan = plan_of(MLP)
-    with pytest.raises(UnrunnableError, match=r"--checkpoint is for workers"):
+    with pytest.raises(UnrunnableError, match=r"--checkpoint requires a scheme"):
         run(plan, Options(checkpoint=tmp_path / "learnt.npz"))

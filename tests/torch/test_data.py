@@ -130,7 +130,9 @@ def test_images_are_read_with_pillow(tmp_path):
     assert np.array_equal(inputs[:, 0], pixels[names[:4]].astype(np.float32) / 255)
     assert samples.targets(range(4)).tolist() == [name % 2 for name in names[:4]]
     image.fromarray(pixels[0][:16]).save(tmp_path / "1" / "small.png")
-    with pytest.raises(PlanError, match="is 1 x 16 x 32; the model takes 1 x 32 x 32"):
+    with pytest.raises(
+        PlanError, match="has shape 1 x 16 x 32; the model expects 1 x 32 x 32"
+    ):
         samples_of(tmp_path, plan.build_model(), 9, 1, 0)
 
 
@@ -146,16 +148,31 @@ def test_what_does_not_fit_is_said(tokens, tmp_path):
     np.save(text, np.ones((3, 3)))
     wrong = vectors(tmp_path / "wrong", classes=2, each=8, width=15)
     for plan, path, words in [
-        (GPT, tmp_path / "none", "there is no"),
-        (GPT, tmp_path, "is a folder; .* learns from one file of tokens"),
-        (MLP, tokens, "is a file; .* learns from a folder with a folder a class"),
-        (GPT, short, "has 7 samples, and a batch 8 of 8 tokens: at least 65 tokens"),
+        (GPT, tmp_path / "none", "does not exist"),
+        (GPT, tmp_path, "is a directory; .* needs a single token file"),
+        (
+            MLP,
+            tokens,
+            "is a file; .* needs a directory with one subdirectory per class",
+        ),
+        (
+            GPT,
+            short,
+            (
+                "has 7 samples, but a global batch needs 8 samples of 8 tokens .at"
+                " least 65"
+            ),
+        ),
         (GPT, high, "is 64, but the vocabulary has 64 entries"),
-        (GPT, text, "has 2 dimensions of float64"),
-        (MLP, folder, "is of class 10, but the model has 10, from 0 on"),
-        (MLP, broken, "0.npy: .*; take it out"),
-        (MLP, wrong, "is 15; the model takes 16"),
-        (MLP, vectors(tmp_path / "few", 2, 1), "has 2 samples, and a batch 16"),
+        (GPT, text, "has 2 dimensions and dtype float64"),
+        (MLP, folder, "has class index 10, but the model has 10 classes"),
+        (MLP, broken, "0.npy: .*; remove the file"),
+        (MLP, wrong, "has shape 15; the model expects 16"),
+        (
+            MLP,
+            vectors(tmp_path / "few", 2, 1),
+            "has 2 samples, but a global batch needs 16",
+        ),
     ]:
         with pytest.raises(PlanError, match=words):
             chosen(plan_of(plan), path)
@@ -163,7 +180,7 @@ def test_what_does_not_fit_is_said(tokens, tmp_path):
 
 def test_models_without_such_samples_say_so(tokens):
     bert = plan_of(GPT, model__family="bert")
-    with pytest.raises(PlanError, match="nothing on disk is read"):
+    with pytest.raises(PlanError, match="does not support data from disk"):
         chosen(bert, tokens)
 
 
@@ -176,4 +193,4 @@ def test_the_command_reads_samples(capsys, tmp_path, tokens):
     assert "loss" in out
     code, _, err = called(capsys, *words, str(tmp_path / "none"))
     assert code == 2
-    assert "--data: there is no" in err
+    assert "does not exist" in err

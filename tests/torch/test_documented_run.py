@@ -24,7 +24,7 @@ def test_the_ledger_in_the_page_is_what_the_plan_sends(capsys, monkeypatch):
     name = PLAN.relative_to(ROOT).as_posix()
     code, out, _ = called(capsys, "validate", name, "--steps", "1")
     assert code == 0
-    shown = out[out.index("ledger: equal") :].strip()
+    shown = out[out.index("communication: equal") :].strip()
     page = (ROOT / "docs" / "real-runs.md").read_text("utf-8")
     assert f"simulate validate {name}" in page
     assert shown in page

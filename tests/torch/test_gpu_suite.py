@@ -153,7 +153,7 @@ def test_the_command_says_that_there_is_no_gpu():
     if torch.cuda.is_available():
         pytest.skip("there is one")
     answer = CliRunner().invoke(cli, ["calibrate", "--device", "cuda"])
-    assert "torch sees no NVIDIA GPU" in str(answer.exception)
+    assert "torch finds no NVIDIA GPU" in str(answer.exception)
 
 
 def test_grids_never_measure_what_a_study_predicts():

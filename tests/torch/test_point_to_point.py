@@ -61,5 +61,5 @@ def test_bytes_sent_are_the_wire_bytes_of_the_table(outcomes, key):
 
 def test_a_switch_is_not_a_rank():
     peers = Peers(members=range(2), place=0)
-    with pytest.raises(ValueError, match="a switch that adds"):
+    with pytest.raises(ValueError, match="in-network reduction"):
         perform(TABLE["all-reduce", "in-network"], Tensor([0.0]), peers, 2)

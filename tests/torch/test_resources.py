@@ -39,8 +39,8 @@ def test_ranks_that_do_not_fit_are_refused(capsys, plan_file, monkeypatch):  # n
     monkeypatch.setattr(type(fork_client()), "start", start)
     code, _, err = called(capsys, "run", plan_file)
     assert code == 3
-    assert "2 ranks of 1" in err
-    assert "together, and this machine has 210 MB free" in err
+    assert "2 ranks at 1" in err
+    assert "in total, but this machine has 210 MB free" in err
 
 
 def test_hosts_of_servers_count(monkeypatch):
@@ -55,7 +55,7 @@ def test_hosts_of_servers_count(monkeypatch):
 def test_a_torch_for_cpus_is_no_torch_for_gpus(capsys, plan_file):  # noqa: F811
     code, _, err = called(capsys, "run", plan_file, "--device", "cuda")
     assert code == 2
-    assert "the torch that is installed is for CPUs only" in err
+    assert "the installed torch is a CPU-only build" in err
 
 
 def test_ranks_that_share_a_gpu_send_by_gloo(monkeypatch):

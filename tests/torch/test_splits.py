@@ -460,12 +460,20 @@ def test_gradients_can_be_sent_in_half_precision(worlds):
 @pytest.mark.parametrize(
     ("changes", "rule", "problem"),
     [
-        ({"parallelism__zero": 1}, {"zero": 0}, "0 beside zero = 1"),
-        ({"parallelism__zero": 3}, {"zero": 1}, "1 beside zero = 3"),
+        (
+            {"parallelism__zero": 1},
+            {"zero": 0},
+            "a layer at ZeRO stage 0 in a plan with zero = 1",
+        ),
+        (
+            {"parallelism__zero": 3},
+            {"zero": 1},
+            "a layer at ZeRO stage 1 in a plan with zero = 3",
+        ),
         (
             {"parallelism__zero": 3, "training__precision": "fp16"},
             {"zero": 0},
-            "0, with parameters in fp32 beside others that are gathered in fp16",
+            "mixing unsharded fp32 parameters with sharded ones that are all-gathered",
         ),
         (
             {
@@ -475,7 +483,7 @@ def test_gradients_can_be_sent_in_half_precision(worlds):
                 "parallelism__sequence": True,
             },
             {"context": 1},
-            "whole samples beside sequence parallelism",
+            "a per-layer context setting combined with sequence parallelism",
         ),
     ],
 )

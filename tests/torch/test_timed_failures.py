@@ -102,7 +102,7 @@ def test_an_unplugged_cable_is_named():
         network.set_link(int(network.wiring.routes([(0, 1)]).of(0)[0][0]), up=False)
 
     said = failing(unplug)
-    assert said.endswith("unplugged: host 0 → host 1, host 1 → host 0")
+    assert said.endswith("disconnected links: host 0 → host 1, host 1 → host 0")
 
 
 PARENT = """

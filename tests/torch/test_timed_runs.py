@@ -70,7 +70,7 @@ def test_a_pipeline_sends_activations_there_and_back():
 
 
 def test_a_switch_is_refused():
-    with pytest.raises(UnrunnableError, match="a graph, not a switch"):
+    with pytest.raises(UnrunnableError, match="explicit network topology"):
         programs(job_of(topology="switch"))
 
 

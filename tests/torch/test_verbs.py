@@ -76,7 +76,7 @@ def test_unequal_ledgers_end_with_exit_code_4(capsys, plan_file, monkeypatch):
     code, out, err = called(capsys, "validate", plan_file, "--steps", "1")
     assert code == 4
     assert "UNEQUAL" in out
-    assert "predicted 1 of 680 B, sent 1 of 11944 B" in out
+    assert "predicted 680 B in 1 call, sent 11944 B in 1 call" in out
     assert "the communication that ran differs from the prediction" in err
 
 
@@ -86,7 +86,7 @@ def test_what_cannot_be_run_is_a_fault_of_the_plan(capsys, plan_file):
     code, _, err = called(capsys, "run", plan_file, *words)
     assert code == 2
     assert "parallelism.gather: weight: " in err
-    assert "is simulated, but not run yet" in err
+    assert "is not supported in real runs yet" in err
 
 
 def test_parameter_servers_are_processes_beside_the_ranks(capsys, plan_file):
@@ -127,7 +127,7 @@ def test_under_torchrun_ranks_join_and_one_prints(plan_file):
 def test_devices_of_one_node_have_no_network_to_emulate(capsys, plan_file):
     code, _, err = called(capsys, "run", plan_file, "--network", "emulated")
     assert code != 0
-    assert "cluster.nodes: devices of one node have no network to emulate" in err
+    assert "cluster.nodes: a single node has no network to emulate" in err
 
 
 def test_more_ranks_than_a_machine_takes_are_refused(capsys, plan_file):
@@ -135,7 +135,7 @@ def test_more_ranks_than_a_machine_takes_are_refused(capsys, plan_file):
     words += ["--set", "cluster.network.link=ethernet-10", "--set", "parallelism.data="]
     code, _, err = called(capsys, "run", plan_file, *words)
     assert code != 0
-    assert "ranks would each be a process of this machine" in err
+    assert "processes can be started locally" in err
 
 
 def test_more_ranks_than_cores_can_carry_are_refused(capsys, plan_file, monkeypatch):
@@ -144,4 +144,4 @@ def test_more_ranks_than_cores_can_carry_are_refused(capsys, plan_file, monkeypa
     words += ["--set", "cluster.network.link=ethernet-10", "--set", "parallelism.data="]
     code, _, err = called(capsys, "run", plan_file, *words)
     assert code == 2
-    assert "ranks would compute on 1 cores of this machine" in err
+    assert "ranks for 1 CPU cores" in err

@@ -85,13 +85,13 @@ def test_workers_apart_wait_where_kernels_would_run(capsys, tmp_path):
 def test_routes_that_split_cannot_be_emulated(capsys, tmp_path, compute):
     plan = mapping()
     plan["cluster"]["network"] |= {"multipath": "split"}
-    message = "cluster.network.multipath: an emulated host has one route to another"
+    message = "cluster.network.multipath: emulation supports one route per pair"
     assert message in refused(capsys, tmp_path, plan, compute)
 
 
 def test_timed_kernels_need_a_graph(capsys, tmp_path):
     plan = mapping(topology="switch")
-    assert "a graph, not a switch" in refused(capsys, tmp_path, plan, "timed")
+    assert "explicit network topology" in refused(capsys, tmp_path, plan, "timed")
 
 
 def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
@@ -99,7 +99,7 @@ def test_one_node_has_no_network_to_emulate(capsys, tmp_path):
     del plan["cluster"]["network"]
     plan["cluster"] |= {"devices_per_node": 2, "fabric": "pcie-2-x16"}
     plan["batch"]["global"] *= 2
-    message = "devices of one node have no network to emulate"
+    message = "a single node has no network to emulate"
     assert message in refused(capsys, tmp_path, plan, "real")
 
 
@@ -118,4 +118,4 @@ def refused(capsys, tmp_path, plan, compute):
 def test_timed_kernels_need_an_emulated_network(capsys, plan_file):
     code, _, err = called(capsys, "run", plan_file, "--compute", "timed")
     assert code == 2
-    assert "--compute timed needs --network emulated" in err
+    assert "--compute timed requires --network emulated" in err

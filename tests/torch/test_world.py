@@ -76,7 +76,7 @@ def test_a_rank_that_is_killed_is_named():
 def test_a_rank_that_hangs_is_named_by_those_that_wait(task, place):
     with pytest.raises(RankError) as caught:
         launch(partial(task, victim=2), 3, limits=SHORT)
-    said = f"rank 2 (localhost): hung{place}; the others waited 2 s for it"
+    said = f"rank 2 (localhost): hung{place}; the other ranks timed out after 2 s"
     assert said == str(caught.value)
 
 

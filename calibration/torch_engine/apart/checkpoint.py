@@ -69,23 +69,24 @@ def load(path: Path, plan: Plan) -> Checkpoint:
     except OSError as error:
         raise UnrunnableError(f"--resume {path}: {error.strerror or error}") from None
     except (BadZipFile, EOFError, KeyError, TypeError, ValueError, AttributeError):
-        raise UnrunnableError(f"--resume {path}: this is no checkpoint") from None
+        raise UnrunnableError(f"--resume {path}: not a checkpoint file") from None
     if not 1 <= version <= FORMAT:
         raise UnrunnableError(
-            f"--resume {path}: its format is {version}; "
-            f"this version reads {FORMAT} and older ones"
+            f"--resume {path}: the checkpoint has format {version}; this version"
+            f" reads format {FORMAT} and older"
         )
     model = plan.build_model()
     count = sum(numbers.size for numbers in found.values())
     if count != model.parameters:
         raise UnrunnableError(
-            f"--resume {path}: it has {count:,} parameters, and the plan's network "
-            f"{int(model.parameters):,}"
+            f"--resume {path}: the checkpoint has {count:,} parameters, but the"
+            f" plan's model has {int(model.parameters):,}"
         )
     sizes = {row.size for rows in states.values() for row in rows.values()}
     if not sizes <= {1, count}:
         raise UnrunnableError(
-            f"--resume {path}: its states are not those of {count:,} parameters"
+            f"--resume {path}: the saved states do not match a model with {count:,}"
+            " parameters"
         )
     return Checkpoint(steps, found, states)
 

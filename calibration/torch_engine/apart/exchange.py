@@ -23,7 +23,7 @@ def begin_with(begun: Checkpoint, parameters: Mapping[str, nn.Parameter]) -> Non
     """
     shapes = {name: tuple(own.shape) for name, own in parameters.items()}
     if shapes != {name: theirs.shape for name, theirs in begun.parameters.items()}:
-        raise RunError("the parameters to go on from are those of another network")
+        raise RunError("the checkpoint's parameters belong to a different model")
     for name, own in parameters.items():
         own.copy_(torch.from_numpy(begun.parameters[name]))
 

@@ -11,7 +11,7 @@ from rehearsal.simulator.planning.workers import threads_on, workers_on
 from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
-_BEYOND = "is simulated, but not run yet"
+_BEYOND = "is not supported in real runs yet (only in simulation)"
 _WIDE = ("fp32", "fp16", "bf16")  # payloads that gloo and NCCL add up
 _UNBALANCED = ("wheel", "random")  # some workers send more often than others
 
@@ -65,8 +65,8 @@ def apart_faults(whole: Plan) -> Iterator[Fault]:
     yield from _device_faults(whole)
     servers = keys.servers or whole.cluster.nodes
     if whole.training.optimizer == "lbfgs" and keys.has_central_servers and servers > 1:
-        problem = f"products of gradients that {servers} servers divide: that {_BEYOND}"
-        remedy = "write 1, or choose another optimizer"
+        problem = f"L-BFGS sharded across {servers} parameter servers {_BEYOND}"
+        remedy = "set it to 1, or choose another optimizer"
         involved = ("training.optimizer",)
         yield Fault("synchronization.servers", problem, remedy, involves=involved)
     if keys.by_layer:
@@ -74,13 +74,15 @@ def apart_faults(whole: Plan) -> Iterator[Fault]:
     if keys.spec.servers_multiply:
         yield from _vector_faults(whole)
     if keys.payload is not None and keys.payload not in _WIDE:
-        problem = f"{keys.payload}: sums of that {_BEYOND}"
+        problem = f"reduction in {keys.payload} {_BEYOND}"
         yield Fault("synchronization.payload", problem, f"allowed: {', '.join(_WIDE)}")
     if keys.scheme == "gossip" and keys.prefetch:
-        problem = f"neighbours that exchange parameters beside a step: that {_BEYOND}"
-        yield Fault("synchronization.prefetch", problem, "write 0")
+        problem = f"overlapping the gossip exchange with the training step {_BEYOND}"
+        yield Fault("synchronization.prefetch", problem, "set it to 0")
     if keys.exchange == "sgp" and keys.neighbors in _UNBALANCED:
-        problem = f"sgp on a {keys.neighbors}, whose workers have unlike weights, "
+        problem = (
+            f"SGP on a {keys.neighbors} graph, where workers have unequal weights, "
+        )
         remedy = "allowed: ring, exponential, complete"
         yield Fault("synchronization.neighbors", problem + _BEYOND, remedy)
 
@@ -93,20 +95,25 @@ def _device_faults(whole: Plan) -> Iterator[Fault]:
     key, keys = "synchronization.workers", whole.synchronization
     is_central = keys.centre == "servers"
     if mesh.data < whole.world_size or mesh.zero or mesh.expert > 1 or mesh.layers:
-        problem = f"workers whose {devices} devices divide a network: that {_BEYOND}"
+        problem = (
+            f"model parallelism or sharding within a worker of {devices} devices "
+            f"{_BEYOND}"
+        )
         yield Fault(
-            key, problem, "give each device the whole network, or each worker one"
+            key,
+            problem,
+            "replicate the model on each device, or use one device per worker",
         )
     elif not keys.spec.runs_multi_device or not is_central:
-        problem = f"workers of {devices} devices under {keys.scheme}: that {_BEYOND}"
-        yield Fault(key, problem, "give each worker one device")
+        problem = f"{keys.scheme} with {devices} devices per worker {_BEYOND}"
+        yield Fault(key, problem, "use one device per worker")
 
 
 def _layer_faults(whole: Plan) -> Iterator[Fault]:
     """What is not run beside means that cross the network layer by layer."""
     keys, key = whole.synchronization, "synchronization.by_layer"
     beside = {
-        "workers of several devices": devices_each(whole) > 1,
+        "multi-device workers": devices_each(whole) > 1,
         "synchronous_share": keys.synchronous_share > 0,
         "global_period": keys.global_period > 1,
         "overlap_steps": keys.overlap_steps > 0,
@@ -114,7 +121,9 @@ def _layer_faults(whole: Plan) -> Iterator[Fault]:
     }
     for name in (name for name, is_there in beside.items() if is_there):
         yield Fault(
-            key, f"means by layer beside {name}: that {_BEYOND}", "leave it out"
+            key,
+            f"layer-wise parameter averaging combined with {name} {_BEYOND}",
+            "remove the key",
         )
 
 
@@ -122,9 +131,9 @@ def _vector_faults(whole: Plan) -> Iterator[Fault]:
     """What is not run of Project Adam."""
     model = whole.build_model()
     if any(layer.tied_to is not None for layer in model.layers):
-        problem = f"vectors of a matrix that two layers of {model.name} have: that "
-        remedy = "choose a network whose layers have their own"
+        problem = f"sending gradient factors for the tied weights of {model.name} "
+        remedy = "choose a model without tied weights"
         yield Fault("synchronization.scheme", problem + _BEYOND, remedy)
     if whole.parallelism.recompute != "none":
-        problem = "vectors of layers that are computed again: that "
-        yield Fault("parallelism.recompute", problem + _BEYOND, "write none")
+        problem = "sending gradient factors with activation checkpointing "
+        yield Fault("parallelism.recompute", problem + _BEYOND, 'set it to "none"')

@@ -56,7 +56,10 @@ def perform(
         RuntimeError: a peer is gone, or did not answer in time.
     """
     if row.is_in_switch:
-        raise ValueError(f"{row.pattern} by {row.name} needs a switch that adds")
+        raise ValueError(
+            f"{row.pattern} with algorithm {row.name} needs in-network reduction"
+            " (SHARP or NVLS)"
+        )
     begin, size, end = _FORMS[row.pattern]
     part = own_part(row, num_ranks, size(tensor, num_ranks), options, peers.place)
     buffer = begin(tensor, peers, num_ranks, part.steps)

@@ -49,11 +49,18 @@ def samples_of(
     if first:
         raise PlanError(first)
     if offered.count < batch:
-        problem = f"{path} has {offered.count} samples, and a batch {batch}"
+        problem = (
+            f"{path} has {offered.count} samples, but a global batch needs {batch}"
+        )
         if isinstance(offered, Tokens):
             least = least_tokens(offered.length, batch)
-            problem += f" of {offered.length} tokens: at least {least} tokens"
-        raise PlanError([data_fault(problem, "give more, or lower batch.global")])
+            problem += (
+                f" samples of {offered.length} tokens (at least {least} tokens in the"
+                " file)"
+            )
+        raise PlanError(
+            [data_fault(problem, "provide more data, or lower batch.global")]
+        )
     order = _order(offered.count, int(batch), int(steps), seed)
     chosen: Samples
     if isinstance(offered, Tokens):
@@ -79,16 +86,20 @@ def _all_samples(path: Path, model: Model) -> Samples:
     is_plain = is_plain and not model.layers[-1].leaves
     is_language = isinstance(first, Embedding) and model.attention == "causal"
     if not is_plain or not (is_language or (rows == 1 and shape)):
-        problem = f"nothing on disk is read for {model.name}"
-        remedy = "leave --data out: its samples are random numbers"
+        problem = f"{model.name} does not support data from disk"
+        remedy = "remove --data to use synthetic data"
         raise PlanError([data_fault(problem, remedy)])
     if not path.exists():
-        problem = f"there is no {path}"
-        raise PlanError([data_fault(problem, "give a file or a folder")])
+        problem = f"{path} does not exist"
+        raise PlanError([data_fault(problem, "pass a file or a directory")])
     if is_language != path.is_file():
-        kind = "one file of tokens" if is_language else "a folder with a folder a class"
-        problem = f"{path} is a {'folder' if path.is_dir() else 'file'}"
-        raise PlanError([data_fault(problem, f"{model.name} learns from {kind}")])
+        kind = (
+            "a single token file"
+            if is_language
+            else "a directory with one subdirectory per class"
+        )
+        problem = f"{path} is a {'directory' if path.is_dir() else 'file'}"
+        raise PlanError([data_fault(problem, f"{model.name} needs {kind}")])
     if isinstance(first, Embedding):
         length = model.tokens_per_sample
         return Tokens(path=path, length=length, vocabulary=first.entries)

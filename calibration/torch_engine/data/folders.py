@@ -62,17 +62,23 @@ class Folders:
         """Faults in the files: the first class, the first shape."""
         name, most = max(self.files, key=lambda file: file[1], default=("", -1))
         if most >= self.classes:
-            problem = f"{name} is of class {most}, but the model has {self.classes}"
-            yield data_fault(f"{problem}, from 0 on", "give as many folders as classes")
+            problem = (
+                f"{name} has class index {most}, but the model has {self.classes}"
+                " classes"
+            )
+            yield data_fault(
+                f"{problem}, numbered from 0",
+                "use at most one subdirectory per model class",
+            )
         for name, _ in self.files:
             try:
                 shape = self._shape(name)
             except (OSError, ValueError) as error:
-                yield data_fault(f"{self.path / name}: {error}", "take it out")
+                yield data_fault(f"{self.path / name}: {error}", "remove the file")
                 return
             if shape != self.shape:
-                problem = f"{self.path / name} is {_said(shape)}"
-                remedy = f"the model takes {_said(self.shape)}"
+                problem = f"{self.path / name} has shape {_said(shape)}"
+                remedy = f"the model expects {_said(self.shape)}"
                 yield data_fault(problem, remedy)
                 return
 
@@ -114,4 +120,4 @@ def _pillow() -> Any:
 
 
 def _said(shape: tuple[int, ...]) -> str:
-    return " x ".join(map(str, shape)) or "one number"
+    return " x ".join(map(str, shape)) or "() (a scalar)"

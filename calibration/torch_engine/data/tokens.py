@@ -49,11 +49,13 @@ class Tokens:
         try:
             tokens = self._mapped()
         except (OSError, ValueError) as error:
-            yield data_fault(f"{self.path}: {error}", "give a file of tokens")
+            yield data_fault(f"{self.path}: {error}", "pass a token file")
             return
         if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-            problem = f"{self.path} has {tokens.ndim} dimensions of {tokens.dtype}"
-            yield data_fault(problem, "write one row of whole numbers")
+            problem = (
+                f"{self.path} has {tokens.ndim} dimensions and dtype {tokens.dtype}"
+            )
+            yield data_fault(problem, "provide a one-dimensional integer array")
             return
         for number in self.chosen:
             sample = tokens[number * self.length : (number + 1) * self.length + 1]
@@ -65,7 +67,9 @@ class Tokens:
                     f"token {place} of {self.path} is {tokens[place]}, but the"
                     f" vocabulary has {self.vocabulary} entries"
                 )
-                yield data_fault(problem, "write model.vocabulary as it was encoded")
+                yield data_fault(
+                    problem, "set model.vocabulary to the tokenizer's vocabulary size"
+                )
                 return
 
     def inputs(self, places: Sequence[int]) -> Array:

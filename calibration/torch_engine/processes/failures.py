@@ -85,7 +85,7 @@ def blame(
     if dead or causes:
         return _of_one((dead or causes)[0], failures, hosts)
     if late and places:
-        return hung(places, hosts, f"the others waited {waited:g} s for it")
+        return hung(places, hosts, f"the other ranks timed out after {waited:g} s")
     return _of_one(min(failures), failures, hosts)
 
 
@@ -104,12 +104,12 @@ def _of_one(
     failure = failures[rank]
     text = failure.text.splitlines()[0] if failure.text else ""
     if failure.code is not None:
-        said = f"; it said: {text}" if text else ""
+        said = f"; last output: {text}" if text else ""
         text = f"{ended(failure.code)}{said}"
     elif failure.is_late:
-        text = f"waited for another rank in vain: {text}"
+        text = f"timed out waiting for another rank: {text}"
     elif failure.is_consequence:
-        text = f"lost another rank: {text}"
+        text = f"lost the connection to another rank: {text}"
     return RankError(f"rank {rank} ({hosts[rank]}): {text}", rank, failure.trace)
 
 
@@ -117,7 +117,7 @@ def ended(code: int) -> str:
     """How a process ended that left an exit code."""
     if code < 0:
         return f"was killed by {signal.Signals(-code).name}"
-    return f"ended with exit code {code} and no word"
+    return f"exited with code {code} without reporting an error"
 
 
 def _has(text: str, words: Sequence[str]) -> bool:

@@ -23,7 +23,7 @@ from rehearsal.topologies.units import Seconds
 
 _ROOT = Path(rehearsal.__file__).parents[1]
 _MODULE = "rehearsal.calibration.torch_engine.processes.fork_server"
-_ENDED = "the process that forks them has ended"
+_ENDED = "the fork server has exited"
 _PATIENCE: Seconds = 60.0  # for torch to be loaded, and for any answer after that
 
 
@@ -100,7 +100,7 @@ class ForkClient:
             data = self._socket.recv(4096)
         except TimeoutError:
             data = b""
-            why = f"no answer in {_PATIENCE:.0f} s; is the machine busy?"
+            why = f"no response in {_PATIENCE:.0f} s; is the machine overloaded?"
         except ConnectionError:
             data = b""
         if not data:
@@ -111,7 +111,7 @@ class ForkClient:
     def _gone(self, why: str) -> RunError:
         """Error that says what happened: the process's last words, or else `why`."""
         said = last_words(self._errors)
-        return RunError(f"ranks cannot be started: {said or why}")
+        return RunError(f"cannot start the ranks: {said or why}")
 
 
 @cache

@@ -106,16 +106,16 @@ def free_on_devices() -> tuple[Bytes, ...]:
     """
     if not _has_cuda():
         raise UnrunnableError(
-            "--device cuda: the torch that is installed is for CPUs only; install one "
-            "with CUDA, or write --device cpu"
+            "--device cuda: the installed torch is a CPU-only build; install a CUDA"
+            " build, or use --device cpu"
         )
     done = subprocess.run(  # noqa: S603 - our own words
         [sys.executable, "-c", _ASK], capture_output=True, text=True, check=False
     )
     free: list[float] = json.loads(done.stdout) if not done.returncode else []
     if not free:
-        said = (done.stderr.strip().splitlines() or ["it sees no GPU"])[-1]
-        raise UnrunnableError(f"--device cuda: {said}; write --device cpu")
+        said = (done.stderr.strip().splitlines() or ["torch finds no GPU"])[-1]
+        raise UnrunnableError(f"--device cuda: {said}; use --device cpu")
     return tuple(free)
 
 
@@ -146,6 +146,6 @@ def _check(job: Job, device: Device, room: Resources) -> None:
     )
     where = "this machine" if device == "cpu" else "a GPU"
     raise Infeasible(
-        f"{ranks} ranks of {said} each need {of_all} together, and {where} has {free} "
-        "free; lower batch.micro, the model's size, or the number of ranks"
+        f"{ranks} ranks at {said} each need {of_all} in total, but {where} has {free}"
+        " free; reduce batch.micro, the model size or the number of ranks"
     )

@@ -125,7 +125,9 @@ class World:
             RankError: another rank failed; no rank is left then.
         """
         if not self._ranks:
-            raise RunError("this world has no ranks; use it in its block")
+            raise RunError(
+                "no ranks are running; use the World inside its `with` block"
+            )
         descriptor, store = tempfile.mkstemp(prefix="rehearsal-")
         os.close(descriptor)
         try:
@@ -180,7 +182,7 @@ class World:
             if watch.listen(limit):
                 continue
             if not watch.failures:
-                why = f"no rank gave a sign for {limit:g} s"
+                why = f"no rank responded for {limit:g} s"
                 raise self._hinted(hung(watch.places, hosts, why))
             break
         if watch.failures:
@@ -270,7 +272,7 @@ def _start(rank: int, size: int, slot: Slot) -> _Rank:
         file = os.pidfd_open(process)
     except ProcessLookupError:
         name = f"rank {rank} ({slot.host})"
-        raise RunError(f"{name}: ended at once: {last_words(errors)}") from None
+        raise RunError(f"{name}: exited during startup: {last_words(errors)}") from None
     return _Rank(process, file, errors, ours)
 
 

@@ -110,9 +110,11 @@ def programs(job: Job) -> list[Program]:
         UnrunnableError: some of it cannot be sent for real.
     """
     if job.cluster.devices_per_node != 1:
-        raise UnrunnableError("timed runs need one device on a node")
+        raise UnrunnableError("--compute timed requires one device per node")
     if job.routed is None:
-        raise UnrunnableError("timed runs need a network that is a graph, not a switch")
+        raise UnrunnableError(
+            "--compute timed requires an explicit network topology, not a single switch"
+        )
     arrangements = [_arrangement(job, op) for op in job.workload.ops]
     receivers = {
         index: arrangement.groups[0][1]
@@ -153,14 +155,20 @@ def _arrangement(job: Job, op: Op) -> Arrangement | None:
     if sent is None:
         return None
     if sent.message.time is not None:
-        raise UnrunnableError(f"{op.name}: a message with a measured time has no bytes")
+        raise UnrunnableError(
+            f"{op.name}: a transfer with a fixed measured time has no size, so it"
+            " cannot be run"
+        )
     arrangement = job.routed.builder.arrangement(sent)
     if arrangement is None:
         raise UnrunnableError(
-            f"{op.name}: neighbours send unlike sizes, as only it does"
+            f"{op.name}: neighbor exchanges of unequal sizes cannot be run"
         )
     if len(arrangement.groups) != 1:
-        raise UnrunnableError(f"{op.name}: {len(arrangement.groups)} groups in one op")
+        raise UnrunnableError(
+            f"{op.name}: an operation over {len(arrangement.groups)} process groups"
+            " cannot be run"
+        )
     return arrangement if len(arrangement.groups[0]) > 1 else None
 
 
@@ -181,7 +189,11 @@ def _parts(
             if rank in ops[before].ranks or receivers.get(before) == rank
         ]
         if len(here) < len(op.after) and len(op.ranks) == 1:
-            raise UnrunnableError(f"{op.name} waits for another rank without a message")
+            raise UnrunnableError(
+                f"{op.name} depends on another rank without any"
+                " communication, so it"
+                " cannot be run"
+            )
         call = None if arrangement is None else _call(job, op, arrangement, rank)
         is_kernel = call is None
         yield Part(

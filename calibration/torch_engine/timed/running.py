@@ -107,13 +107,13 @@ def cables(section: ClusterSection) -> Wiring:
     """
     if section.network is None or section.nodes == 1:
         raise UnrunnableError(
-            "cluster.nodes: devices of one node have no network to emulate; spread "
-            "them over nodes, or leave --network emulated out"
+            "cluster.nodes: a single node has no network to emulate; use more nodes,"
+            " or remove --network emulated"
         )
     if section.network.multipath != "one":
         raise UnrunnableError(
-            "cluster.network.multipath: an emulated host has one route to another; "
-            'write multipath = "one"'
+            "cluster.network.multipath: emulation supports one route per pair of"
+            ' hosts; set multipath = "one"'
         )
     rate = build_cluster(section).network.bandwidth
     return build_wiring(section, Rates(rate, rate))
@@ -135,7 +135,7 @@ def shape_at(rate: BytesPerSecond) -> Shape:
 def unplugged(network: EmulatedNetwork) -> str:
     """Links that are down, to end a message; empty if there is none."""
     names = [network.wiring.link_name(link) for link in network.links_down()]
-    return f"unplugged: {', '.join(names)}" if names else ""
+    return f"disconnected links: {', '.join(names)}" if names else ""
 
 
 def _measured(job: Job, answers: Sequence[Walked], load: float) -> TimedRun:

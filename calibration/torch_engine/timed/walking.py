@@ -105,13 +105,13 @@ class Walker:
     def faults(self) -> list[str]:
         """Faults in the tensors after the first step."""
         return [
-            f"{part.name}: a wrong sum arrived"
+            f"{part.name}: the reduction returned a wrong result"
             for part in self.program.parts
             if part.call is not None
             and part.call.arrangement.pattern == "all-reduce"
             and not bool((self.tensors[part.op] == _total(part.call)).all())
         ] + [
-            f"op {receive.op}: something else arrived"
+            f"op {receive.op}: received unexpected data"
             for receive in self.program.receives
             if not bool((self.tensors[receive.op] == receive.sender + 1).all())
         ]

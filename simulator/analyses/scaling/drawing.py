@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 _MARKERS = "osD^vPX"
 _MAX_DETAILED = 4  # curves with an interval band and a conclusion each
+_LINEAR_RANGE = 4  # ratio of step times that a linear axis still shows well
 _MAX_BARS = 24
 _LEAST_APART = 0.1  # of the axis, between two labels
 _LEAST_SHARE = 5e-4  # of the step: what is less is not seen
@@ -106,7 +107,9 @@ def _curve(scaling: Scaling) -> Figure:
     ideal = np.ones(len(devices)) if scaling.is_weak else devices[0] / devices
     left.plot(devices, time(fastest[0][0]) * ideal, **_IDEAL)
     right.axhline(100, **_IDEAL)
-    _time_axis(left, unit, is_weak=scaling.is_weak)
+    times = [time(point) for point, _ in predicted]
+    is_flat = scaling.is_weak and max(times) < _LINEAR_RANGE * min(times)
+    _time_axis(left, unit, is_linear=is_flat)
     noun = noun_of(scaling.points)
     right.set_ylim(0, max(110.0, *(1.08 * efficiency(p) for p, _ in predicted)))
     right.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:.0f}%"))
@@ -170,8 +173,8 @@ def _symbols(
         yield Line2D([], [], label=label, **_LIMIT)
 
 
-def _time_axis(axes: Axes, unit: str, *, is_weak: bool) -> None:
-    if is_weak:
+def _time_axis(axes: Axes, unit: str, *, is_linear: bool) -> None:
+    if is_linear:
         axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
     else:
         axes.set_yscale("log", base=2)

@@ -59,9 +59,9 @@ def draw(study: Study) -> Figure:
         panels[row][0].set_ylabel(_short(name_of(scaling.plan)))
     for axes in panels[-1]:
         axes.set_xlabel(f"{noun}s")
-    kind = "weak scaling" if any(s.is_weak for s in scalings) else "scaling"
+    kind = "Weak scaling" if any(s.is_weak for s in scalings) else "Scaling"
     width = figure.get_figwidth()
-    text = f"Efficiency ({kind}): samples/s per {noun}, relative to the smallest size"
+    text = f"{kind} efficiency: samples/s per {noun}, relative to the smallest size"
     figure.suptitle(
         fill(text, int(_LETTERS * width)),
         x=0.008, ha="left", fontsize=12, fontweight="bold", color=INK,

@@ -142,7 +142,7 @@ def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
     for together, values in over.items():
         key = together if isinstance(together, str) else "+".join(together)
         if isinstance(values, str) or not isinstance(values, Sequence):
-            yield Fault(key, f"takes a list of values, got {values!r}")
+            yield Fault(key, f"must be a list of values, got {values!r}")
         elif not values:
             yield Fault(key, "has no values")
         elif key != together and any(

@@ -51,7 +51,7 @@ def test_following_the_next_links_takes_the_predicted_route(family, parameters):
 def test_routes_that_no_table_can_hold_are_refused():
     # Split over two ways round, what leaves host 0 for host 2 takes two links.
     square = Wiring(network=build("ring", hosts=4, **LINK), spread="split")
-    with pytest.raises(EmulationError, match="one route to every host"):
+    with pytest.raises(EmulationError, match="one route per host"):
         ways(square)
 
 

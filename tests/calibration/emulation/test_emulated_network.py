@@ -131,7 +131,7 @@ def test_an_unplugged_cable_is_named_and_can_be_plugged_in_again():
         network.set_link(link, up=False)
         assert sorted((link, link ^ 1)) == list(network.links_down())
         with pytest.raises(
-            EmulationError, match=r"host \d.*unplugged: host 0 → host 1"
+            EmulationError, match=r"host \d.*disconnected links: host 0 → host 1"
         ):
             exchange(network, [Flow(0, 1, 1000)], limit=2)
         network.set_link(link ^ 1, up=True)
@@ -267,7 +267,7 @@ def test_a_dead_supervisor_takes_everything_along_and_is_named(mark):
         process = sleeping(network, 3)
         network._supervisor.kill()
         assert gone_but(mark, spaces, {process.pid, network._supervisor.pid})
-        with pytest.raises(EmulationError, match="gone"):
+        with pytest.raises(EmulationError, match="has exited"):
             network.carried()
     assert left_behind(mark, spaces) == []
 

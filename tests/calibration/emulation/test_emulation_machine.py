@@ -24,7 +24,9 @@ def test_a_missing_command_is_named_with_its_package(monkeypatch, name, package)
         "which",
         lambda asked, path: None if asked == name else which("true", path=path),
     )
-    with pytest.raises(EmulationUnavailable, match=f"'{name}'; install {package}"):
+    with pytest.raises(
+        EmulationUnavailable, match=f"'{name}' not found; install {package}"
+    ):
         machine.require("fair")
 
 
@@ -62,7 +64,8 @@ def test_it_is_something_optional_that_is_missing():
     error = EmulationUnavailable("its kernel has no links")
     assert isinstance(error, RehearsalError)
     assert error.exit_code == 5
-    assert str(error) == "no emulated network on this machine: its kernel has no links"
+    prefix = "network emulation is not available on this machine"
+    assert str(error) == f"{prefix}: its kernel has no links"
 
 
 def test_the_demonstration_ends_with_the_reason(monkeypatch, capsys):
