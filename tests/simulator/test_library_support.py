@@ -1,10 +1,12 @@
 """A library's record says which layouts it can launch."""
 
+import json
 from typing import get_args
 
 import pytest
 
 from rehearsal import Plan
+from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.planning.libraries import LIBRARIES, unsupported
 from rehearsal.simulator.planning.libraries.support import FEATURES
 from rehearsal.simulator.planning.tables.index import ParallelismSection
@@ -84,3 +86,22 @@ def test_unsupported_names_the_keys(library, layout, keys):
 def test_megatron_needs_sequence_parallelism_for_experts_only():
     assert keys_of(plan_of("megatron-lm", tensor=2)) == []
     assert keys_of(plan_of("megatron-lm", "mixtral-8x7b", tensor=2)) == ["sequence"]
+
+
+def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
+    path = tmp_path / "plan.toml"
+    layout = {"tensor": 2, "pipeline": 4, "zero": 2, "schedule": "zb-h1"}
+    path.write_text(plan_of("deepspeed", "llama2-13b", **layout).dump())
+    expected = [
+        "deepspeed does not support the zb-h1 schedule",
+        "deepspeed does not support ZeRO stage 2 or 3 with pipeline parallelism",
+    ]
+
+    assert run_command([str(path)]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert run_command([str(path), "--json"]) == 0
+    notes = json.loads(capsys.readouterr().out)["notes"]
+
+    for text in expected:
+        assert any("WARNING" in line and text in line for line in lines)
+        assert any(text in note for note in notes)

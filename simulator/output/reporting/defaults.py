@@ -8,7 +8,7 @@ from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.simulator.planning.building import has_attention, stores_scores
 from rehearsal.simulator.planning.hardware import build_cluster
 from rehearsal.simulator.planning.host_memory import HOST_MEMORY
-from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.libraries import library_defaults, unsupported
 from rehearsal.simulator.planning.plan import Plan
 
 _LARGE_NODE = 8  # devices; such a node usually has several NICs
@@ -79,6 +79,11 @@ def software_defaults(plan: Plan) -> list[str]:
     if plan.training.library is None:
         assumed.append("generic framework settings (training.library is not set)")
     return assumed
+
+
+def launch_warnings(plan: Plan) -> list[str]:
+    """Warnings for settings that `training.library` cannot launch."""
+    return [fault.text() for fault in unsupported(plan)]
 
 
 def default_warnings(plan: Plan) -> list[str]:

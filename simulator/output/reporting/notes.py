@@ -11,6 +11,7 @@ from rehearsal.simulator.lowering.replicas.scheme import scheme_of
 from rehearsal.simulator.output.reporting.defaults import (
     chosen_defaults,
     default_warnings,
+    launch_warnings,
 )
 from rehearsal.simulator.output.reporting.left_open import left_open_notes
 from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
@@ -39,6 +40,7 @@ def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
         *node_file_notes(plan.cluster),
         *library_notes(plan),
         *left_open_notes(plan),
+        *launch_warnings(plan),
         *default_warnings(plan),
         *profile_notes(plan),
         *link_notes(plan),

@@ -11,6 +11,7 @@ from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.defaults import (
     chosen_defaults,
     default_warnings,
+    launch_warnings,
     software_defaults,
 )
 from rehearsal.simulator.output.reporting.doubts import doubts
@@ -71,8 +72,9 @@ def summary_text(result: Prediction) -> str:
 
 
 def warnings(result: Prediction) -> list[str]:
-    """Defaults that are rarely meant, and implausible results."""
-    return [*default_warnings(result.plan), *doubts(result)]
+    """Unsupported layouts, defaults that are rarely meant, and implausible results."""
+    plan = result.plan
+    return [*launch_warnings(plan), *default_warnings(plan), *doubts(result)]
 
 
 def assumptions(plan: Plan) -> list[str]:

@@ -54,6 +54,11 @@ def _has_experts(job: Job) -> bool:
     return any(layer.expert_parameters for layer in set(build_model(job.model).layers))
 
 
+def _is_named(job: Job, *prefixes: str) -> bool:
+    name = build_model(job.model).name
+    return name.lower().replace("_", "-").startswith(prefixes)
+
+
 def _tokens(job: Job) -> int:
     return build_model(job.model).tokens_per_sample
 
@@ -241,9 +246,14 @@ _TORCHTITAN_CONFLICTS = (
         "pipeline",
         "pipeline parallelism for Qwen3 and gpt-oss",
         "remove the key",
+        lambda job: job.parallelism.pipeline > 1 and _is_named(job, "qwen3", "gpt-oss"),
+    ),
+    Conflict(
+        "context",
+        "context parallelism for DeepSeek and gpt-oss, which use FlexAttention",
+        "remove the key",
         lambda job: (
-            job.parallelism.pipeline > 1
-            and (job.model.name or "").startswith(("qwen3", "gpt-oss"))
+            job.parallelism.context > 1 and _is_named(job, "deepseek", "gpt-oss")
         ),
     ),
 )
