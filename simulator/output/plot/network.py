@@ -95,13 +95,16 @@ def _draw_failed(
     from matplotlib.collections import LineCollection  # noqa: PLC0415
 
     segments = list(_segments(network, place)[failed])
-    for colour, style, width in (("white", "solid", 6.0), (_FAILED, "dotted", 2.6)):
-        lines = LineCollection(
-            segments, colors=colour, linestyles=style, linewidths=width
+    axes.add_collection(LineCollection(segments, colors="white", linewidths=6.0))
+    axes.add_collection(
+        LineCollection(
+            segments,
+            colors=_FAILED,
+            linestyles="dotted",
+            linewidths=2.6,
+            label="failed link" if failed else None,
         )
-        axes.add_collection(lines)
-    if failed:
-        lines.set_label("failed link")
+    )
 
 
 def positions(network: Network) -> Floats:
