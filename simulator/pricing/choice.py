@@ -66,8 +66,10 @@ def choose(
     best = min(found, key=lambda way: way.time, default=None)
     if best is None or best.time == NEVER:
         ranks = f"{int(group.num_ranks)} ranks"
-        under = f" under {allowed.protocol}" if allowed.protocol else ""
-        raise ValueError(f"no {pattern} by {allowed.algorithm} for {ranks}{under}")
+        under = f" with protocol {allowed.protocol}" if allowed.protocol else ""
+        raise ValueError(
+            f"{allowed.algorithm} {pattern} does not support {ranks}{under}"
+        )
     if allowed.algorithm == AUTO and not allowed.protocol:
         return _with_protocol(best, size, _expected(pattern, size, group))
     return best

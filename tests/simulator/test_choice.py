@@ -161,7 +161,7 @@ def test_a_protocol_can_be_asked_for():
     slow = choose("all-reduce", MEGABYTE, ring, Allowed("ring", "simple"))
     assert slow.protocol == "simple"
     assert slow.time > choose("all-reduce", MEGABYTE, ring, Allowed("ring")).time
-    with pytest.raises(ValueError, match="no all-reduce by ring for 8 ranks under ll"):
+    with pytest.raises(ValueError, match="does not support 8 ranks with protocol ll"):
         choose("all-reduce", MEGABYTE, ring, Allowed("ring", "ll"))
 
 

@@ -201,7 +201,7 @@ def test_only_the_first_protocol_of_a_link_is_on_graphs():
         "cluster.network": None,
         "cluster.devices_per_node": 8,
     }
-    with pytest.raises(PlanError, match="has its first protocol, simple, only"):
+    with pytest.raises(PlanError, match="supports only protocol simple"):
         collective("ring", protocol="nvls", changes=changes.items())
 
 

@@ -106,18 +106,18 @@ def test_numbers_are_json(plan):
     [
         ("collective.pattern=all-reduc", "did you mean 'all-reduce'"),
         ("collective.algorithm=rin", "did you mean 'ring'"),
-        ("collective.algorithm=ring + ring", "names 2 for 1 patterns"),
-        ("collective.ranks=9", "9 ranks on 8 devices"),
+        ("collective.algorithm=ring + ring", "lists 2 algorithms instead of 1"),
+        ("collective.ranks=9", "9 ranks exceed the 8 devices"),
         ("collective.size=64", "expected a string with a unit"),
         ("collective.size=1e30 EB", "must be at most 1 EiB, got '1e30 EB'"),
         ("collective.sise=64 MB", "did you mean 'size'"),
-        ("collective.protocol=ll", "nvlink-3 has no 'll' in this profile"),
+        ("collective.protocol=ll", "no protocol 'll' is known for nvlink-3"),
         ("cluster.profile=a101", "did you mean 'a100'"),
         ("model.name=gpt2", "belongs to a different kind of plan"),
         ("collective.servers=9", "servers"),
-        ("collective.ring_order=rank", 'on a "switch" every pair has a path'),
+        ("collective.ring_order=rank", '"switch" is non-blocking'),
         ("collective.ring_order=[0, 0]", "lists node 0 twice"),
-        ("cluster.jitter=0.1", "one collective has none"),
+        ("cluster.jitter=0.1", "not to a single collective"),
     ],
 )
 def test_what_is_wrong_is_said(change, message):
@@ -159,4 +159,6 @@ def test_a_protocol_that_does_not_serve_an_algorithm_is_a_fault():
     plan = CollectivePlan.load(PATH, [*changes, *device])
     with pytest.raises(PlanError) as error:
         predict_collective(plan)
-    assert "no all-reduce by ring for 8 ranks under nvls" in str(error.value)
+    assert "ring all-reduce does not support 8 ranks with protocol nvls" in str(
+        error.value
+    )

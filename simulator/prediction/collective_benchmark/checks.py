@@ -32,8 +32,8 @@ def collective_faults(sections: Mapping[str, Section | str]) -> list[Fault]:
     found = faults_between({"cluster": cluster})
     for name in ("stragglers", "jitter", "pauses"):
         if getattr(cluster, name):
-            problem = "is of training steps, and one collective has none"
-            found.append(Fault(f"cluster.{name}", problem, "leave it out"))
+            problem = "applies only to training steps, not to a single collective"
+            found.append(Fault(f"cluster.{name}", problem, "remove it"))
     found += _name_faults(collective)
     if not found:
         found += _rank_faults(collective, cluster)
@@ -76,14 +76,14 @@ def _name_faults(collective: CollectiveSection) -> Iterator[Fault]:
     if wrong or algorithms == [AUTO]:
         return
     if len(algorithms) != len(patterns):
-        problem = f"names {len(algorithms)} for {len(patterns)} patterns"
-        remedy = "join one for each by ' + ', or leave it out"
+        problem = f"lists {len(algorithms)} algorithms instead of {len(patterns)}"
+        remedy = "give one algorithm per pattern, joined by ' + ', or remove the key"
         yield Fault("collective.algorithm", problem, remedy)
         return
     for pattern, algorithm in zip(patterns, algorithms, strict=True):
         names = [AUTO, *(name for kind, name in TABLE if kind == pattern)]
         if algorithm not in names:
-            problem = f"no {pattern} is called {shown(algorithm)}"
+            problem = f"unknown {pattern} algorithm {shown(algorithm)}"
             yield Fault("collective.algorithm", problem, choices(algorithm, names))
 
 
@@ -93,19 +93,21 @@ def _rank_faults(
     devices = cluster.num_devices
     ranks = collective.ranks or devices
     if ranks > devices:
-        problem = f"{ranks} ranks on {devices} devices"
-        yield Fault("collective.ranks", problem, "add nodes, or take fewer ranks")
+        problem = f"{ranks} ranks exceed the {devices} devices of the cluster"
+        yield Fault("collective.ranks", problem, "add nodes, or use fewer ranks")
         return
     if (collective.servers or 0) > ranks:
-        problem = f"{collective.servers} servers on {ranks} ranks"
-        yield Fault("collective.servers", problem, "servers are on ranks")
+        problem = f"{collective.servers} servers exceed the {ranks} ranks"
+        yield Fault("collective.servers", problem, "use at most one server per rank")
         return
     options = options_of(collective, cluster)
     for pattern, algorithm in parts(collective):
         rows = candidates(pattern, algorithm)
         why = [row.allows(ranks, options) for row in rows]
         if all(why):
-            yield Fault("collective.algorithm", why[0], "write another, or auto")
+            yield Fault(
+                "collective.algorithm", why[0], "choose another algorithm, or 'auto'"
+            )
 
 
 def _order_faults(
@@ -113,9 +115,9 @@ def _order_faults(
 ) -> Iterator[Fault]:
     order = collective.ring_order
     if order != "auto" and not cluster.has_graph:
-        problem = 'changes nothing: on a "switch" every pair has a path of its own'
+        problem = 'has no effect, because topology = "switch" is non-blocking'
         involves = ("cluster.network.topology",)
-        yield Fault("collective.ring_order", problem, "take it out", involves=involves)
+        yield Fault("collective.ring_order", problem, "remove it", involves=involves)
     yield from order_faults(order, cluster.nodes, "collective")
 
 
@@ -130,9 +132,9 @@ def _protocol_faults(
     link = built.network if ranks > cluster.devices_per_node else built.fabric
     known = [fit.protocol for fit in link_fits(link, profile)]
     if cluster.has_graph and collective.protocol in known[1:]:
-        problem = f"on a graph {link.name} has its first protocol, {known[0]}, only"
-        yield Fault("collective.protocol", problem, "take it out")
+        problem = f"a topology graph supports only protocol {known[0]} on {link.name}"
+        yield Fault("collective.protocol", problem, "remove it")
     if collective.protocol not in known:
-        problem = f"{link.name} has no {shown(collective.protocol)} in this profile"
+        problem = f"no protocol {shown(collective.protocol)} is known for {link.name}"
         remedy = choices(collective.protocol, known)
         yield Fault("collective.protocol", problem, remedy)
