@@ -164,4 +164,4 @@ def test_a_curve_without_a_point_that_fits_says_what_would():
     text = scale(whole, {"cluster.nodes": [2, 8]}).text()
 
     assert "No point can run" in text
-    assert "At 64 devices (nodes = 8) it would fit with parallelism.zero = " in text
+    assert "At 64 GPUs (nodes = 8) it would fit with parallelism.zero = " in text
