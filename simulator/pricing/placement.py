@@ -218,8 +218,6 @@ def spread_group(
     near = maximum(fabric.hop, posting_time(cluster))
     if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
         leaving = 1.0
-    if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
-        leaving = 1.0
     num_nodes = _num_nodes(axis, degrees, per_node, size, crosses)
     lanes: list[Lane] = []
     is_between = _is_any(crosses)

@@ -147,7 +147,7 @@ def _breakdown(rounds: Rounds) -> Breakdown:
 def _with_queue(parts: Breakdown, queued: Seconds) -> Breakdown:
     """Parts of a step whose messages also wait for the NICs that they share."""
     exposed = parts.exposed_communication_s + queued
-    return replace(parts, exposed_communication_s=exposed)
+    return replace(parts, exposed_communication_s=exposed) if queued else parts
 
 
 def _ledger(rounds: Rounds, degrees: Degrees) -> tuple[LedgerRow, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import fields
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.graph import DeadlockError
@@ -98,16 +98,24 @@ def answered(question: Question) -> Point:
 
 def _plain(point: Point) -> dict[str, Any]:
     """All of a point that a question does not say."""
-    plan = point.plan
+    plan, measures = point.plan, None
+    if point.measures:
+        breakdown = _shallow_dict(point.measures.breakdown)
+        measures = _shallow_dict(point.measures) | {"breakdown": breakdown}
     return {
         "status": point.status,
         "reason": point.reason,
-        "measures": point.measures and asdict(point.measures),
+        "measures": measures,
         "micro": plan and plan.batch.micro,
         "zero": plan and plan.parallelism.zero,
         "shard": plan and plan.parallelism.shard,
         "recompute": plan and plan.parallelism.recompute,
     }
+
+
+def _shallow_dict(record: Measures | Breakdown) -> dict[str, Any]:
+    """`asdict` without its deep copy, which would take 3 % of a sweep."""
+    return {field.name: getattr(record, field.name) for field in fields(record)}
 
 
 def _restored(question: Question, plain: Mapping[str, Any]) -> Point:
