@@ -17,7 +17,7 @@ endif
 .PHONY: demo study test test-slow check lint types clean
 
 demo: $(VENV)/core.stamp
-	$(BIN)/simulate plans/gpt-175b-512gpu.toml
+	$(BIN)/simulate plans/llama3-70b-64gpu.toml
 
 # Data parallelism over graphs and links: study.csv and study.svg.
 study: $(VENV)/core.stamp

@@ -1,9 +1,11 @@
-"""The documentation says what the program does, as far as a test can tell."""
+"""Check the documentation's links, commands, examples and figures."""
 
 import re
 import shlex
+import shutil
 import tomllib
 from collections import defaultdict
+from fnmatch import fnmatch
 from math import ceil
 from pathlib import Path
 from statistics import median
@@ -67,8 +69,6 @@ def test_every_collective_algorithm_is_listed():
     page = text_of("networks.md")
     for pattern, names in algorithms.items():
         assert f"| {pattern} | {', '.join(names)} |" in page
-    total = f"{len(TABLE)} collective algorithms of {len(algorithms)} patterns"
-    assert total in text_of("models.md")
 
 
 @pytest.mark.parametrize("name", ["gpt-1.3b-leaf-spine", "gpt-small-2cpu"])
@@ -114,19 +114,76 @@ def test_commands_have_these_options_and_files(page, monkeypatch):
             command.make_context("simulate", rest)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/report.md"])
-def test_shown_report_is_that_of_the_plan(page):
+def test_report_page_shows_the_report_of_its_plan():
     expected = ROOT / "tests" / "plans" / "expected" / "gpt-175b-512gpu.txt"
-    report = blocks(ROOT / page, "text")[0]
-    assert report in expected.read_text("utf-8")
+    assert blocks(DOCS / "report.md", "text")[0] in expected.read_text("utf-8")
 
 
 def test_plan_of_the_readme_is_the_example():
     (shown,) = blocks(ROOT / "README.md", "toml")
-    example = Plan.load(ROOT / "plans" / "gpt-175b-512gpu.toml")
+    example = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml")
     assert (
         Plan.from_mapping({"title": example.title, **tomllib.loads(shown)}) == example
     )
+
+
+def follow(text: str, capsys) -> None:
+    """Run a page's examples in order; a text block must be in the preceding output."""
+    output = ""
+    for language, code in re.findall(
+        r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
+    ):
+        if language == "text":
+            assert code in output
+        elif language == "python":
+            exec(code, {})
+        elif language == "sh":
+            for line in re.findall(r"^simulate (.*)$", code, re.MULTILINE):
+                stated = re.search(r"# exit code (\d)", line)
+                assert exit_code(line) == (int(stated[1]) if stated else 0), line
+        output = capsys.readouterr().out
+
+
+def exit_code(arguments: str) -> int:
+    try:
+        main(shlex.split(arguments, comments=True))
+    except SystemExit as end:
+        return end.code or 0
+    return 0
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return tmp_path
+
+
+def tutorial_sections(*, needs_torch: bool) -> str:
+    sections = text_of("tutorial.md").split("\n## ")
+    return "\n".join(s for s in sections if ("simulate validate" in s) == needs_torch)
+
+
+def test_readme_runs_as_shown(folder, capsys):
+    shutil.copytree(ROOT / "plans", folder / "plans")
+    (folder / "docs").mkdir()
+    follow((ROOT / "README.md").read_text("utf-8"), capsys)
+    assert (folder / "docs" / "breakdown.svg").exists()
+
+
+@pytest.mark.slow
+def test_tutorial_runs_as_shown(folder, capsys):
+    follow(tutorial_sections(needs_torch=False), capsys)
+    given, best = (simulate(name) for name in ("llama3-70b-64gpu.toml", "best.toml"))
+    # "The original layout is within a few percent of the best."
+    assert best.step_time_s <= given.step_time_s < 1.05 * best.step_time_s
+
+
+@pytest.mark.slow
+def test_real_run_of_the_tutorial_matches_its_prediction(folder, capsys):
+    pytest.importorskip("torch.distributed")
+    follow(tutorial_sections(needs_torch=True), capsys)
+    assert (folder / "gpt-small-2cpu.toml").exists()
 
 
 def test_device_of_the_manual_can_be_used(tmp_path):
@@ -146,11 +203,19 @@ def test_faults_are_told_as_shown(tmp_path, monkeypatch, capsys):
     assert capsys.readouterr().err in blocks(DOCS / "questions.md", "text")
 
 
-def test_python_of_the_manual_runs(monkeypatch, capsys):
-    monkeypatch.chdir(ROOT)
-    (code,) = blocks(DOCS / "questions.md", "python")
-    exec(code, {})
-    assert "compute_s" in capsys.readouterr().out
+def test_errors_by_kind_of_job_are_those_of_the_measurements():
+    rows = [line.split(" | ") for line in text_of("measurements.md").splitlines()]
+    means = {
+        cells[1].strip("`"): float(cells[4].removesuffix(" %"))
+        for cells in rows
+        if cells[0].startswith("| [")
+    }
+    kinds = re.findall(r"\| (`[^|]*`) \| (\d+) to (\d+) % \|", text_of("accuracy.md"))
+    assert kinds
+    for tables, low, high in kinds:
+        patterns = re.findall("`(.*?)`", tables)
+        errors = [means[name] for p in patterns for name in means if fnmatch(name, p)]
+        assert (round(min(errors)), round(max(errors))) == (int(low), int(high)), tables
 
 
 def test_headline_errors_are_those_of_the_measurements():

@@ -11,7 +11,7 @@ import click
 from rehearsal.simulator.cli.plans_and_results import announced
 
 _PLANS = Path(__file__).parents[2] / "plans"
-_DEFAULT = "gpt-175b-512gpu"  # the README's: its interval was measured, not assumed
+_DEFAULT = "llama3-70b-64gpu"  # the job of the README and the tutorial
 
 
 @click.command()
