@@ -25,6 +25,8 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+_NOT_FILES = ("the request", "the command line")  # sources without line numbers
+
 
 class RehearsalError(Exception):
     """Base class of all exceptions that Rehearsal raises deliberately."""
@@ -58,7 +60,7 @@ class Fault:
     def text(self, source: str = "") -> str:
         """`source:line:column: key: problem; remedy`."""
         place = self.given
-        if not place and source:
+        if not place and source and source not in _NOT_FILES:
             place = f"{source}:{self.line or 1}:{self.column or 1}"
         is_key_in_place = self.given.partition("=")[0].endswith(f" {self.key}")
         subject = "" if is_key_in_place else self.key

@@ -85,7 +85,7 @@ def test_a_server_on_a_ring_gets_all_over_its_two_cables(run):
 
 
 def test_dedicated_servers_need_hosts_of_the_graph(run):
-    with pytest.raises(PlanError, match="8 servers on a graph with 0 hosts beside"):
+    with pytest.raises(PlanError, match=r"8 dedicated servers .* only 0 spare"):
         run("asynchronous", **{S + "dedicated_servers": True, N + "topology": "ring"})
 
 

@@ -138,7 +138,7 @@ def test_threads_of_a_machine_pay_what_those_of_hogwild_do(adam):
 
 
 def test_servers_that_multiply_need_a_processor(run, adam):
-    with pytest.raises(PlanError, match="has no rate for fp32"):
+    with pytest.raises(PlanError, match="has no fp32 peak"):
         adam(**{S + "server_device": "tpu-v2"})
-    with pytest.raises(PlanError, match="nothing says on what"):
+    with pytest.raises(PlanError, match="is required, because"):
         run("project-adam")

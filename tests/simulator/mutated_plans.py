@@ -56,8 +56,8 @@ def keys():
         if "array" in node.get("type", ()) and "$ref" in node.get("items", {}):
             walk(node["items"], (*path, 0))
         for name, inner in node.get("properties", {}).items():
-            if "/properties/" in inner.get("$ref", ""):
-                continue  # an alias of another key
+            if inner.get("description", "").startswith("Alias of"):
+                continue
             found.setdefault((*path, name), []).append(inner)
             walk(inner, (*path, name))
 

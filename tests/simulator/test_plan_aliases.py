@@ -170,3 +170,8 @@ def test_suggestions_do_not_mislead(load, change, wanted, misleading):
 def test_only_the_same_product_is_suggested(name, expected):
     known = ["k10", "l4", "a100-80gb", "coates-3b", "gpt-30b", "llama3-8b"]
     assert similar(name, known) == expected
+
+
+def test_an_error_in_a_python_request_has_no_line_number(load):
+    with pytest.raises(PlanError, match=r"^tp_size: unknown key"):
+        load().replace(tp_size=2)

@@ -149,9 +149,9 @@ def test_interleaving_one_chunk_takes_as_long_as_1f1b():
     ("name", "shape", "problem"),
     [
         ("interleaved", Shape(1, 2, 2), "at least 2"),
-        ("interleaved", Shape(4, 6, 2), "rounds"),
+        ("interleaved", Shape(4, 6, 2), "divisible by the PP size"),
         ("zb-v", Shape(4, 7), "at least 2 x 4 = 8"),
-        ("dualpipe", Shape(3, 8), "even pipeline"),
+        ("dualpipe", Shape(3, 8), "even PP size"),
         ("dualpipe", Shape(4, 9), "even number"),
         ("dualpipe", Shape(4, 6), "at least 2 x 4 = 8"),
     ],

@@ -138,9 +138,9 @@ def _anything(_: Shape) -> str:
 
 def _in_rounds(shape: Shape) -> str:
     if shape.pipeline < 2:
-        return "needs a pipeline of at least 2"
+        return "needs a PP size of at least 2"
     if shape.microbatches % shape.pipeline:
-        return "takes micro-batches in rounds of the pipeline"
+        return "needs a micro-batch count that is divisible by the PP size"
     return ""
 
 
@@ -153,7 +153,7 @@ def _twice_the_pipeline(shape: Shape) -> str:
 
 def _in_two_halves(shape: Shape) -> str:
     if shape.pipeline % 2:
-        return "needs an even pipeline"
+        return "needs an even PP size"
     if shape.microbatches % 2:
         return "needs an even number of micro-batches"
     return _twice_the_pipeline(shape)
