@@ -39,7 +39,7 @@ from rehearsal.calibration.torch_engine.processes.world import Limits, World
 from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.calibration.torch_engine.task import Device, Report, assign, num_steps
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.micro_batch import with_micro_batches
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.step.job import Job, prepare
 from rehearsal.simulator.pricing.servers import server_nodes
 from rehearsal.topologies.units import Seconds
