@@ -64,7 +64,7 @@ def test_both_names_are_commands(name):
 
 @pytest.mark.parametrize("module", ["fitting.links", "torch_engine.studies"])
 def test_old_commands_of_calibration_run(module):
-    assert "usage" in python("-m", f"calibration.{module}", "--help")
+    assert "Usage" in python("-m", f"calibration.{module}", "--help")
 
 
 FOLDERS = ("simulator", "models", "topologies", "calibration")

@@ -128,6 +128,7 @@ _TIMES = {
 _NO_CENTS = 100  # dollars
 _MASSES = {"g": "1e-3", "kg": "1", "t": "1e3", "kt": "1e6", "Mt": "1e9"}
 _BITS_PER_BYTE = 8
+_COUNTS = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
 
 
 def _units() -> Iterator[tuple[str, str, Decimal]]:
@@ -262,6 +263,16 @@ def format_quantity(value: float, unit: str, digits: int = 3) -> str:
     '50.0 GB/s'
     """
     return _format(value, _DIMENSIONS[unit].display, digits)
+
+
+def format_count(count: float) -> str:
+    """A parameter count as model cards write it.
+
+    >>> format_count(8_030_261_248)
+    '8.03 B'
+    """
+    size, suffix = next((each for each in _COUNTS if count >= each[0]), _COUNTS[-1])
+    return f"{count / size:.3g} {suffix}"
 
 
 def format_memory(value: Bytes, digits: int = 3) -> str:

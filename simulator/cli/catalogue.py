@@ -31,8 +31,6 @@ _KINDS = {
     "regions": "grid carbon intensity, for run.region",
 }
 
-_COUNTS = ((10**12, "T"), (10**9, "B"), (10**6, "M"), (10**3, "K"))
-
 # Columns that are too wide for a terminal or redundant; --json has them.
 _LONG = frozenset({"source", "topology", "parameters", "bisection is"})
 
@@ -112,9 +110,9 @@ def list_(kind: str | None, as_json: bool) -> None:
 
 def _with_size(row: dict[str, Any]) -> dict[str, Any]:
     """Add a model's parameter count, as in `8.03 B`, after its name."""
-    count = row["parameters"]
-    size, suffix = next((each for each in _COUNTS if count >= each[0]), _COUNTS[-1])
-    return {"name": row["name"], "params": f"{count / size:.3g} {suffix}", **row}
+    from rehearsal.topologies.units import format_count
+
+    return {"name": row["name"], "params": format_count(row["parameters"]), **row}
 
 
 def _kinds() -> list[dict[str, Any]]:

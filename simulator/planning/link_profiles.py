@@ -26,10 +26,10 @@ def profile_of(plan: Plan, device: Device) -> Profile:
         return profile
     base = load_profile(profile.bases[-1])
     apart = {key: getattr(base, key) for key in ("name", "basis", "bases", "links")}
-    if replace(profile, **apart) != base:
+    own = {k: fit for k, fit in profile.links.items() if base.links.get(k) != fit}
+    if not own or replace(profile, **apart) != base:
         return profile
     usual = load_profile(_of_library(plan) or device.profile)
-    own = {k: fit for k, fit in profile.links.items() if base.links.get(k) != fit}
     return replace(
         usual,
         name=profile.name,

@@ -166,7 +166,7 @@ def test_a_protocol_can_be_asked_for():
 
 
 def test_an_algorithm_that_is_none_is_an_error_that_names_some():
-    with pytest.raises(ValueError, match="'rong'; there are ring"):
+    with pytest.raises(ValueError, match="'rong'; allowed: ring"):
         choose("all-reduce", MEGABYTE, members("a100", 8), Allowed("rong"))
 
 

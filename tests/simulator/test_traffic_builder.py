@@ -113,7 +113,7 @@ def test_a_plans_algorithm_is_used_and_on_a_star_is_as_on_a_switch(algorithm, da
 
 
 def test_switches_that_are_not_there_cannot_add():
-    with pytest.raises(Infeasible, match="reduction in the network needs switches"):
+    with pytest.raises(Infeasible, match="in-network reduction needs switches"):
         simulate(networked("full", **LARGE, algorithm="in-network"))
 
 

@@ -23,7 +23,7 @@ _REMEDY = (
 )
 _LIMIT = "256 MiB"  # unpacked; parsed JSON takes several times its size in memory
 _LIMIT_VARIABLE = "REHEARSAL_MAX_TRACE_SIZE"
-_CHUNK = 2**20
+_CHUNK = int(parse_quantity("1 MiB", "B"))
 
 
 class _RefusedError(Exception):
