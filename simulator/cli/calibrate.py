@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, check_outputs, debug_option
+from rehearsal.simulator.cli.options import FILE, Aliased, check_outputs, debug_option
 from rehearsal.simulator.cli.plans_and_results import announced, say
 from rehearsal.simulator.errors import MissingOptional
 
@@ -49,9 +49,10 @@ from rehearsal.simulator.errors import MissingOptional
     " profile as cluster.profile.",
 )
 @click.option(
-    "--dtype",
     "--format",
+    "--dtype",
     "formats",
+    cls=Aliased,
     multiple=True,
     default=("fp32",),
     show_default=True,

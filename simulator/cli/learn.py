@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.options import FILE, debug_option, json_option, set_option
+from rehearsal.simulator.cli.options import (
+    FILE,
+    Aliased,
+    debug_option,
+    json_option,
+    set_option,
+)
 from rehearsal.simulator.cli.plans_and_results import (
     check_picture,
     load_training,
@@ -60,9 +66,10 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     help="Target loss for the time-to-target columns. Each task has its own default.",
 )
 @click.option(
-    "--lr",
     "--rate",
+    "--lr",
     "rates",
+    cls=Aliased,
     type=click.FloatRange(min=0, min_open=True),
     multiple=True,
     help="Learning rate. If repeated, each plan is reported at its best learning rate.",

@@ -33,6 +33,21 @@ class _OutputFile(click.Path):
 FILE = _OutputFile(dir_okay=False, path_type=Path)
 
 
+class Aliased(click.Option):
+    """An option with several flags; its help names the aliases after the text."""
+
+    def get_help_record(  # type: ignore[explicit-override]  # as above
+        self, ctx: click.Context
+    ) -> tuple[str, str] | None:
+        """Keep one flag in the first column, so that the column stays narrow."""
+        record = super().get_help_record(ctx)
+        if record is None:
+            return None
+        flag, *aliases = self.opts
+        value = self.make_metavar(ctx)
+        return f"{flag} {value}", f"{record[1]}  [alias: {', '.join(aliases)}]"
+
+
 def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
     """Refuse an output that would replace an input or another output."""
     taken = {os.path.realpath(path): "an input" for path in inputs}

@@ -9,6 +9,7 @@ import click
 from rehearsal.simulator.cli.group import DEFAULT
 from rehearsal.simulator.cli.options import (
     FILE,
+    Aliased,
     check_outputs,
     json_option,
     plan_options,
@@ -47,9 +48,10 @@ from rehearsal.simulator.cli.prediction import predict_plan
 )
 @click.option("--seed", type=int, default=0, show_default=True, help="Random seed.")
 @click.option(
-    "--trials",
     "--replicas",
+    "--trials",
     "replicas",
+    cls=Aliased,
     type=click.IntRange(min=1),
     help="Number of Monte Carlo trials, each with its own seed; reports the spread.",
 )
