@@ -14,7 +14,7 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
-.PHONY: demo study test test-slow check lint types clean
+.PHONY: demo study notebooks test test-slow check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -27,6 +27,10 @@ study: $(VENV)/core.stamp
 	  --over synchronization.ring_order=auto,rank \
 	  --over cluster.network.link=ethernet-1,ethernet-10,ethernet-100,infiniband-fdr,infiniband-hdr \
 	  --csv study.csv --plot study.svg
+
+# Runs the notebooks and stores their outputs.
+notebooks: $(VENV)/dev.stamp
+	$(BIN)/python notebooks/regenerate.py notebooks/*.ipynb
 
 test: $(VENV)/dev.stamp
 	$(PYTEST) -m 'not slow' tests $(PYTEST_ARGS)

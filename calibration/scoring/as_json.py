@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from rehearsal.calibration.scoring.predictions import Prediction
 from rehearsal.calibration.scoring.statistics import Errors
 
 if TYPE_CHECKING:
@@ -99,6 +100,9 @@ def _row_json(score: RowScore) -> dict[str, Any]:
     }
     if score.prediction:
         content["fits_memory"] = score.prediction.fits
+    if isinstance(score.prediction, Prediction):
+        content["world_size"] = score.prediction.devices
+        content["predicted_mfu"] = score.prediction.mfu
     if score.others:
         content["others"] = {
             further.quantity: {

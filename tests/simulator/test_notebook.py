@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -20,10 +21,29 @@ def test_there_is_a_quickstart():
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_outputs_are_not_stored(path):
+def test_outputs_are_stored_and_small(path):
+    """`make notebooks` regenerates them."""
+    cells = cells_of(path, "code")
+    assert [cell["execution_count"] for cell in cells] == [*range(1, len(cells) + 1)]
+    outputs = [output for cell in cells for output in cell["outputs"]]
+    assert outputs
+    assert not any(output["output_type"] == "error" for output in outputs)
+    assert path.stat().st_size < 200_000
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_outputs_have_no_local_paths_or_timestamps(path):
     for cell in cells_of(path, "code"):
-        assert cell["outputs"] == []
-        assert cell["execution_count"] is None
+        assert "execution" not in cell["metadata"]
+        for output in cell["outputs"]:
+            output.get("data", {}).pop("image/png", None)
+            assert not re.search(r"/(tmp|home|Users)/| at 0x", json.dumps(output))
+
+
+@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
+def test_it_imports_only_the_public_api(path):
+    source = "\n".join("".join(cell["source"]) for cell in cells_of(path, "code"))
+    assert not re.search(r"(from|import) rehearsal\.", source)
 
 
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)

@@ -1,0 +1,55 @@
+"""Run notebooks and store their outputs, small and without timestamps.
+
+Usage: python notebooks/regenerate.py NOTEBOOK...
+"""
+
+import base64
+import io
+import sys
+from pathlib import Path
+
+import nbformat
+from nbclient import NotebookClient
+from PIL import Image
+
+MAX_WIDTH = 720  # pixels
+
+
+def shrunk(png: str) -> str:
+    """Scale down a base64 PNG and reduce it to a palette."""
+    image = Image.open(io.BytesIO(base64.b64decode(png))).convert("RGB")
+    image.thumbnail((MAX_WIDTH, 2 * MAX_WIDTH), Image.Resampling.LANCZOS)
+    file = io.BytesIO()
+    image.quantize(64, Image.Quantize.FASTOCTREE).save(file, "PNG", optimize=True)
+    return base64.b64encode(file.getvalue()).decode("ascii")
+
+
+def regenerate(path: Path) -> None:
+    """Execute one notebook in its own folder and replace its outputs."""
+    notebook = nbformat.read(path, as_version=4)
+    NotebookClient(
+        notebook,
+        record_timing=False,
+        coalesce_streams=True,
+        store_widget_state=False,
+        resources={"metadata": {"path": str(path.parent)}},
+    ).execute()
+    notebook.metadata.language_info = {"name": "python"}
+    for cell in notebook.cells:
+        if cell.cell_type != "code":
+            continue
+        # Progress messages on stderr depend on the machine's speed.
+        cell.outputs = [each for each in cell.outputs if each.get("name") != "stderr"]
+        for output in cell.outputs:
+            data = output.get("data", {})
+            if "image/png" in data:
+                data["image/png"] = shrunk(data["image/png"])
+            if len(data) > 1:  # the fallback repr may contain a memory address
+                data.pop("text/plain", None)
+    nbformat.write(notebook, path)
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        print(name, flush=True)
+        regenerate(Path(name))
