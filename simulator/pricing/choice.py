@@ -45,6 +45,7 @@ from rehearsal.simulator.pricing.textbook import (
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 _BY_SWITCHES = frozenset({"in-network", "nvls-tree"})
+_DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
 _RELAYED = ("ring", "tree")
 
 
@@ -298,11 +299,27 @@ def _priced(
             is_fitted = _is_fitted(each.algorithm, each.protocol, group)
             if is_number(is_fitted) and is_fitted:
                 continue
-            time = where(is_fitted, NEVER, lasting(each, size, group.place))
-            latency = lasting(each, 0.0, group.place) if is_number(time) else 0.0
+            time = lasting(each, size, group.place)
+            latency = lasting(each, 0.0, group.place)
+            if each.algorithm in _DOUBLE_TREES:
+                time = maximum(time, latency + _tree_nic_time(size, group))
+            time = where(is_fitted, NEVER, time)
             way = found[0]._replace(protocol=each.protocol, is_expected=True)
             known.append(way._replace(time=time, latency=latency))
     return known
+
+
+def _tree_nic_time(size: Bytes, group: Group) -> Seconds:
+    """Time that the busiest node of a double binary tree needs to send its bytes.
+
+    Each edge carries half of the buffer each way. A node has at most three edges in one
+    tree and is a leaf of the other; of two or three nodes, one has that many edges.
+    NCCL's estimate counts the 2 (n - 1) / n buffers of a ring, which can be less.
+    """
+    if group.nics is None:
+        return 0.0
+    sent = minimum(group.num_nodes, 4) * size / 2
+    return where(group.num_nodes > 1, sent / group.nics.node, 0.0)
 
 
 def _is_fitted(algorithm: str, protocol: str, group: Group) -> Count:

@@ -68,7 +68,8 @@ def nic_time(row: Algorithm, size: Bytes, group: Group, options: Options) -> Sec
     is_levelled = (row.pattern, row.name) == ("all-reduce", "hierarchical")
     if group.nics is None or row.name in _NODE_AWARE or is_levelled:
         return 0.0
-    values = (group.num_ranks, group.num_nodes, *group.nics)
+    node, rank, adapters, fabric, _ = group.nics
+    values = (group.num_ranks, group.num_nodes, node, rank, adapters, fabric)
     if all(map(is_number, values)):
         return size * _per_byte(row, options, *values)
     import numpy as np  # noqa: PLC0415 - only batches of plans need it

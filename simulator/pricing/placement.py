@@ -118,12 +118,14 @@ class Nics(NamedTuple):
         rank: for one of them, through its own NICs [B/s].
         adapters: NICs that are the group's [1].
         fabric: what a rank sends inside the node, to those NICs as well [B/s].
+        transfer: for one point-to-point message, while all groups send theirs [B/s].
     """
 
     node: BytesPerSecond
     rank: BytesPerSecond
     adapters: Count
     fabric: BytesPerSecond
+    transfer: BytesPerSecond
 
 
 @dataclass(frozen=True, slots=True)
@@ -232,7 +234,12 @@ def spread_group(
             for fit, rate in zip(networks, outside, strict=True):
                 hop = _mean_hop(fit, leaving, near)
                 lanes.append(_lane(fit, hop, rate, name, crosses, hosts))
-    own = minimum(carried[0], _own_nics(cluster) * long_rate(network, cluster.network))
+    nic = long_rate(network, cluster.network)
+    own = minimum(carried[0], _own_nics(cluster) * nic)
+    transfer = own
+    if axis == "context":  # the senders of all rings through a node are adjacent GPUs
+        senders = minimum(degrees.placed(axis).stride, per_node)
+        transfer = minimum(own, _nearest_nics(cluster, senders) * nic)
     return Group(
         size,
         where(crosses, network.start, fabric.start),
@@ -245,7 +252,7 @@ def spread_group(
         place_of(cluster, size, num_nodes, adapters, carried[0]),
         tuple(lanes),
         cluster.backend,
-        Nics(carried[0], own, adapters, inside) if is_between else None,
+        Nics(carried[0], own, adapters, inside, transfer) if is_between else None,
     )
 
 
@@ -263,8 +270,12 @@ def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
     adapters = cluster.adapters_per_node / sharing
     if axis not in _TRANSFERS:
         return adapters
-    nearest = maximum(cluster.adapters_per_node / cluster.devices_per_node, 1 / sharing)
-    return minimum(adapters, nearest)
+    return minimum(adapters, _nearest_nics(cluster, sharing))
+
+
+def _nearest_nics(cluster: Cluster, senders: Count) -> Count:
+    """NICs for each of some adjacent GPUs, which all use their nearest [1]."""
+    return maximum(cluster.adapters_per_node / cluster.devices_per_node, 1 / senders)
 
 
 def _is_any(condition: Count) -> bool:

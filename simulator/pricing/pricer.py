@@ -397,7 +397,7 @@ def _one_sender(ring: Group) -> BytesPerSecond:
     """Bandwidth from one rank to another: through its own NICs, not all of its node."""
     if ring.nics is None:
         return ring.bandwidth
-    own = minimum(ring.bandwidth, ring.nics.rank)
+    own = minimum(ring.bandwidth, ring.nics.transfer)
     return where(ring.num_nodes > 1, own, ring.bandwidth)
 
 

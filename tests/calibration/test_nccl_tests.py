@@ -9,6 +9,7 @@ from rehearsal import Plan, PlanError, simulate
 from rehearsal.calibration.nccl_tests.cluster import known_device
 from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.calibration.nccl_tests.log import read_log
+from rehearsal.simulator.output.reporting.notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
@@ -154,6 +155,18 @@ def test_a_fit_between_nodes_reproduces_its_log_on_any_topology(tmp_path):
         network = {"link": "infiniband-hdr", "adapters_per_node": nics}
         found = time_us(2**30, **where, network=network | {"topology": topology})
         assert found == pytest.approx(times[2**30], rel=0.03)
+
+
+def test_a_fit_over_tcp_removes_the_note_on_the_catalogues_limit(tmp_path):
+    changes = ["cluster.network.link=ethernet-100"]
+    out, _ = fitted(tmp_path, log(line(200, 5.0), nodes=2), changes)
+    network = {"link": "ethernet-100", "adapters_per_node": 1}
+    cluster = {"device": "a100", "nodes": 2, "devices_per_node": 8, "network": network}
+    plan = Plan.from_mapping(
+        {"model": {"name": "gpt2"}, "batch": {"global": 16}, "cluster": cluster}
+    )
+    assert "uses TCP" in link_notes(plan)[0]
+    assert link_notes(plan.replace({"cluster.profile": out})) == []
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -65,6 +65,34 @@ def test_training_on_a_star_takes_as_long_as_on_the_switch(where, tables):
     assert times[1] == pytest.approx(times[0], rel=0.03)
 
 
+@pytest.mark.parametrize("shape", [(1, 1, 5), (1, 2, 3), (2, 4, 4), (1, 2, 8)])
+@pytest.mark.parametrize("size", [2**22, 2**30])
+@pytest.mark.parametrize(
+    "asked",
+    [("all-reduce", "auto"), ("all-reduce", "double-binary-tree"), ("reduce", "chain")],
+)
+def test_trees_and_chains_take_as_long_on_a_star(shape, size, asked):
+    where = ("infiniband-ndr", *shape, "h100-sxm5-80gb")
+    switch = collective(cluster(*where), *asked, size)
+    star = collective(cluster(*where, topology="star"), *asked, size)
+    assert star == pytest.approx(switch, rel=0.005)
+
+
+def test_adjacent_context_ranks_share_their_nic_on_the_switch_too():
+    """With TP = 2, GPUs 2 and 3 send to the next node, both through NIC 1."""
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "llama2-7b", "layers": 2, "attention": "flash"},
+            "batch": {"global": 4, "micro": 4},
+            "parallelism": {"tensor": 2, "context": 4},
+            "cluster": cluster("roce-10", 2, per_node=4, nodes=2),
+        }
+    )
+    plans = (plan, plan.replace(STAR))
+    switch, star = (simulate(each, engine="analytical").step_time_s for each in plans)
+    assert star == pytest.approx(switch, rel=0.005)
+
+
 @pytest.mark.parametrize("where", CLUSTERS)
 @pytest.mark.parametrize("size", [2**16, 2**28])
 @pytest.mark.parametrize("pattern", list(dict.fromkeys(kind for kind, _ in TABLE)))

@@ -29,6 +29,8 @@ def check(seed):
         record["plan"] = to_toml(plan)
     elif not is_collective(plan):
         record["is_communication_bound"] = case.is_communication_bound
+    if case.exceptions and not found:
+        record["exceptions"] = case.exceptions
     return record | {"cpu_s": round(time.process_time() - began, 4)}
 
 
@@ -46,11 +48,12 @@ def summary(records):
         for each in records
         if "is_communication_bound" in each
     ]
+    excepted = Counter(name for each in records for name in each.get("exceptions", ()))
     failed = sum(bool(each["violations"]) for each in records)
     return (
         f"{len(records)} plans in {sum(each['cpu_s'] for each in records):.0f} CPU s, "
         f"{sum(bound)} of {len(bound)} training plans communication-bound, "
-        f"{failed} failed {dict(broken) or ''}"
+        f"exceptions {dict(excepted) or 'none'}, {failed} failed {dict(broken) or ''}"
     )
 
 

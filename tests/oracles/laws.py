@@ -21,7 +21,7 @@ ROUNDING = 1e-9
 # a mean over a few thousand steps, at whose ends exchanges are under way.
 SAMPLING = 2e-3
 FOLDED_OVERLAP, FOLDED_PLACEMENT = 0.02, 0.1
-STAR = 0.02
+STAR, CONVOYS = 0.02, 0.03
 TRAINING_LAWS, COLLECTIVE_LAWS = [], []
 
 
@@ -30,6 +30,7 @@ class Case:
 
     def __init__(self, plan):
         self.plan = plan
+        self.exceptions = {}  # those that the laws needed: name -> ratio of the times
 
     @cached_property
     def loaded(self):
@@ -147,6 +148,8 @@ def parts_within_step(case):
     shares = {name: part / step for name, part in parts.items()}
     # Exception: utilization counts direct convolution, and Winograd needs fewer FLOP.
     saving = bounds.WINOGRAD_SAVING if "model.name" in case.plan else 1
+    if answer["hfu"] > 1:
+        case.exceptions["winograd"] = answer["hfu"]
     shares |= {name: answer[name] / saving for name in ("mfu", "hfu")}
     shares["exposed messages"] = sum(m["exposed_s"] for m in answer["messages"]) / step
     for row in answer["messages"]:
@@ -171,9 +174,23 @@ def more_micro_batches(case):
     count = mesh.pipeline if mesh.schedule in {"interleaved", "dualpipe"} else 1
     samples = case.plan["batch.global"] + count * case.plan["batch.micro"] * mesh.data
     more = case.changed({"batch.global": samples})
-    tolerance = ROUNDING if case.result.run is None else SAMPLING
-    if _is_below(more.time, case.time, tolerance):
+    if not _is_below(more.time, case.time):
+        return
+    if case.result.run and not _is_below(more.time, case.time, SAMPLING):
+        case.exceptions["sampling"] = more.time / case.time
+    elif _queues_at_servers(more) and not _is_below(more.time, case.time, CONVOYS):
+        # Exception: workers that queue at a saturated server bunch up, and its NIC
+        # idles while they all compute. Longer steps can spread them out again.
+        case.exceptions["convoys"] = more.time / case.time
+    else:
         yield f"{case.time:.6g} s, but {more.time:.6g} s with batch.global = {samples}"
+
+
+def _queues_at_servers(case):
+    """Whether asynchronous workers spend much of their time waiting for servers."""
+    run = case.json.get("run")
+    has_servers = run and any(row["op"] == "push" for row in run["exchanged"])
+    return has_servers and run["utilization"] < 0.8
 
 
 @law(TRAINING_LAWS)
@@ -186,13 +203,18 @@ def shortcut_equals_full(case):
     if _differ(short.memory_peak_bytes, full.memory_peak_bytes):
         yield "the peak memory is another with is_folded=False"
     difference = abs(short.step_time_s - full.step_time_s)
+    if difference <= ROUNDING * case.time:
+        return
+    ratio = short.step_time_s / full.step_time_s
     if _straddles_nodes(case) and difference <= FOLDED_PLACEMENT * case.time:
         # Exception: folding keeps all replicas in lockstep. Where they straddle nodes
         # in different ways, their messages meet on a graph's cables at other times.
+        case.exceptions["folded_placement"] = ratio
         return
-    if ROUNDING * case.time < difference <= FOLDED_OVERLAP * case.time:
+    if difference <= FOLDED_OVERLAP * case.time:
         # Exception: overlapped messages slow kernels, and a folded pass knows the share
         # of its kernels but not their positions. Without that slowdown it is exact.
+        case.exceptions["folded_overlap"] = ratio
         profile = replace(short.job.profile, overlap_slowdown=0.0)
         short = simulate(case.loaded, profile=profile)
         full = simulate(case.loaded, profile=profile, is_folded=False)
@@ -225,29 +247,32 @@ def star_equals_switch(case):
         if _is_below(time, case.time, STAR):
             time = min(star.time, case.time)
     if not _differ(time, case.time, STAR):
+        if _differ(time, case.time):
+            case.exceptions["star_tolerance"] = time / case.time
         return
-    low, high = _star_exception(case)
-    if not low * (1 - STAR) <= time / case.time <= high * (1 + STAR):
+    if 0 < case.time - time <= STAR * case.time + _contention_of_stages(case):
+        case.exceptions["staggered_stages"] = time / case.time
+    else:
         yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
 
 
-def _star_exception(case):
-    """The range of a star's time over the switch's, where messages contend."""
-    rows = case.json["parts" if is_collective(case.plan) else "messages"]
-    algorithms = {row["algorithm"] for row in rows}
-    low = high = 1.0
-    # Exception: trees, chains and their kin send pieces in rounds, and pieces of
-    # different hops meet on a cable. The switch prices a steady flow instead.
-    if algorithms & {"nvls-tree", "double-binary-tree", "chain", "hierarchical"}:
-        high = 2.5
-    # Exception: the stages of a pipeline push to the servers at different times. The
-    # switch takes them to contend, and the analytical engine on a star never does.
-    if (
-        any(row.get("op") == "push" for row in rows)
-        and case.settings.parallelism.pipeline > 1
-    ):
-        low = 1 / case.settings.parallelism.pipeline
-    return low, high
+def _contention_of_stages(case):
+    """The most time that the switch charges for NICs that pipeline stages share.
+
+    Exception: stages that share a NIC, at a server or on a node with GPUs of two
+    stages, contend for it only while they send at the same time. The switch assumes
+    that they always do, and a star simulates when they do.
+    """
+    if is_collective(case.plan) or case.settings.parallelism.pipeline == 1:
+        return 0.0
+    mesh, per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
+    sharing = {"push": mesh.pipeline, "pull": mesh.pipeline}
+    if mesh.tensor * mesh.context % per_node:
+        sharing["neighbour-exchange"] = 2
+    return sum(
+        row["alone_s"] * (1 - 1 / sharing.get(row["op"], 1))
+        for row in case.json["messages"]
+    )
 
 
 @law(TRAINING_LAWS)
@@ -271,21 +296,18 @@ def zero_stage_holds_less(case):
     if not other:
         keys["parallelism.shard"] = None
     changed = case.changed(keys | {"parallelism.zero": other})
-    # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient copy,
-    # which its plain optimizer does not make. Then only persistent state compares.
-    copies = {each.settings.training.gradient_copies for each in (case, changed)}
-    held = {
-        number: memory.states
-        if len(copies) == 1
-        else memory.weights + memory.gradients + memory.optimizer
-        for number, memory in (
-            (stage, case.result.memory),
-            (other, changed.result.memory),
-        )
-    }
-    low, high = sorted(held)
-    if _is_below(held[low], held[high]):
-        yield f"ZeRO-{high} holds {held[high]:.6g} B, ZeRO-{low} {held[low]:.6g} B"
+    pair = (case, changed) if stage < other else (changed, case)
+    low, high = (each.result.memory.states for each in pair)
+    copies = {each.settings.training.gradient_copies for each in pair}
+    if _is_below(low, high) and len(copies) > 1:
+        # Exception: DeepSpeed's ZeRO optimizer flattens gradients into a transient
+        # copy, which its plain optimizer does not make. The law holds without it.
+        case.exceptions["gradient_copies"] = high / low
+        plain = (each.changed({"training.gradient_copies": False}) for each in pair)
+        low, high = (each.result.memory.states for each in plain)
+    if _is_below(low, high):
+        number = max(stage, other)
+        yield f"ZeRO-{number} holds {high:.6g} B, ZeRO-{number - 1} {low:.6g} B"
 
 
 @law(TRAINING_LAWS)

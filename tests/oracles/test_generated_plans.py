@@ -14,6 +14,7 @@ from tests.oracles.laws import Case, violations
 from tests.oracles.product import is_collective
 
 SEEDS, CHUNK = 400, 50
+FAILED_ONCE = [979, 6955, 7614, 13440, 13499, 13609, 13652]
 PUBLIC = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
@@ -41,6 +42,12 @@ def test_generated_plans_obey_the_laws(first):
     records = map(check, range(first, first + CHUNK))
     failed = [failure_text(record) for record in records if record["violations"]]
     assert not failed, "\n".join(failed)
+
+
+@pytest.mark.parametrize("seed", FAILED_ONCE)
+def test_plans_that_once_failed_obey_the_laws(seed):
+    record = check(seed)
+    assert not record["violations"], failure_text(record)
 
 
 def test_about_half_of_the_training_plans_are_communication_bound():

@@ -5,6 +5,9 @@ makes the `Traffic` that engines run or price.
 
 A collective has the latency of the protocol that it takes on the ideal switch, and
 ends no sooner than there: that price holds what the library achieves on idle links.
+Behind switches, trees and chains are a steady flow on all their edges at once: NCCL
+pipelines their chunks and overlaps a tree's reduction with its broadcast. The time to
+fill that pipeline is in the price on the ideal switch.
 
 Limits: all groups that one folded op stands for begin and end together. Links carry
 bytes at the rate of their first protocol. Trees and chains over several nodes put only
@@ -16,6 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -52,6 +56,7 @@ _OVER_NODES = {
     "double-binary-tree": chain_and_trees,
     "nvls-tree": switches_and_trees,
 }
+_PIPELINED = frozenset({*_OVER_NODES, "chain"})
 
 
 class Arrangement(NamedTuple):
@@ -223,7 +228,14 @@ class TrafficBuilder:
     def _placed(self, way: Arrangement, ideal: Way | None = None) -> Traffic:
         pattern, name, ends, size, options = way
         start, per_node = self.hosts.fit(ends).start, options.per_node
-        if name in {*_OVER_NODES, "chain"} and 1 < per_node < len(ends[0]):
+        is_piped = name in _PIPELINED and any(map(self.hosts.is_spread, ends))
+        if ideal and is_piped and has_switches(self.router):
+            devices, flow = self._steady_flow(way)
+            traffic = self._carried(
+                [devices], [flow], 0.0, ideal.latency, is_collective=True
+            )
+            return replace(traffic, least=ideal.time)
+        if is_piped and 1 < per_node < len(ends[0]):
             inner_steps: float = per_node - 1
             if name in _OVER_NODES:
                 num_nodes = len(ends[0]) // per_node
@@ -248,6 +260,32 @@ class TrafficBuilder:
             cpu_cost=self.hosts.cpu_cost(way.groups),
             least=ideal.time if ideal else 0.0,
         )
+
+    def _steady_flow(self, way: Arrangement) -> tuple[Group, Round]:
+        """Devices, and all that the trees or chains of all groups send between nodes.
+
+        Each channel has one GPU on every node of its group, and an equal part of the
+        buffer, which spreads it over the NICs of all ranks.
+        """
+        name = "chain" if way.algorithm == "chain" else "double-binary-tree"
+        row = TABLE[way.pattern, name]  # type: ignore[index]  # no send
+        whole = replace(way.options, grain=inf)
+        senders, receivers, sizes = [], [], []
+        for group in filter(self.hosts.is_spread, way.groups):
+            on_node: dict[int, list[int]] = {}
+            for node, device in zip(self.hosts.nodes(group), group, strict=True):
+                on_node.setdefault(node, []).append(device)
+            count = max(map(len, on_node.values()))
+            channels = np.array([np.resize(own, count) for own in on_node.values()])
+            for round_ in row.rounds(len(channels), way.size / count, whole):
+                senders.append(channels[round_.sender].ravel())
+                receivers.append(channels[round_.receiver].ravel())
+                sizes.append(np.repeat(round_.size * round_.count, count))
+        ends = np.concatenate([*senders, *receivers])
+        devices, places = np.unique(ends, return_inverse=True)
+        sender, receiver = places.reshape(2, -1)
+        flow = Round(sender, receiver, np.concatenate(sizes), 1)
+        return tuple(devices.tolist()), flow
 
     def _carried(
         self,

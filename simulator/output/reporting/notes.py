@@ -17,11 +17,13 @@ from rehearsal.simulator.output.reporting.left_open import left_open_notes
 from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.simulator.planning.building import build_model
 from rehearsal.simulator.planning.libraries import library_defaults
+from rehearsal.simulator.planning.link_profiles import profile_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection
 from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.simulator.planning.workers import workers_on
 from rehearsal.simulator.prediction.unused_keys import unused_keys
+from rehearsal.simulator.pricing.link_fits import as_measured
 from rehearsal.simulator.pricing.textbook import AUTO, usual_algorithm
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.profile_file import ignored_keys, load_profile
@@ -140,7 +142,8 @@ def link_notes(plan: Plan) -> list[str]:
     rate = sheet.bandwidth if network.bandwidth is None else network.bandwidth
     whole = rate * network.adapters_per_node
     notes = []
-    link = plan.build_cluster().network
+    built = plan.build_cluster()
+    link = as_measured(built, profile_of(plan, built.device)).network
     most = link.copy_rate
     if cluster.devices_per_node > 1 and plan.synchronization.spec.reduces_in_step:
         most = min(most, network.adapters_per_node * link.collective_rate)

@@ -23,7 +23,7 @@ class NeighborLinks:
 
     def __init__(
         self,
-        clock: simpy.Environment,
+        clock: Clock,
         links: NodeLinks | NodePorts,
         messages: Messages,
         groups: int,
@@ -36,7 +36,6 @@ class NeighborLinks:
             messages: of all groups.
             groups: their number [1].
         """
-        assert isinstance(clock, Clock), "every run has one"
         routes, found = links.routes(messages, groups)
         self.latencies: Sequence[Seconds] = found
         self._routes = shared_routes(clock, routes, links.bandwidth)

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, ClassVar
 import simpy
 from typing_extensions import override
 
+from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
 from rehearsal.simulator.prediction.runs.neighbors import (
@@ -141,9 +142,7 @@ class Exchanges:
         rounds: from whom each worker receives, in rounds that repeat.
     """
 
-    def __init__(
-        self, clock: simpy.Environment, setting: Setting, rounds: Sequence[Graph]
-    ) -> None:
+    def __init__(self, clock: Clock, setting: Setting, rounds: Sequence[Graph]) -> None:
         """Price all rounds, or find their ways over the plan's links."""
         self.rounds = rounds
         self._clock, self._setting = clock, setting
@@ -255,7 +254,7 @@ def transfer(setting: Setting) -> Seconds:
 class Steps:
     """Steps that workers have finished, for those that wait for one of them."""
 
-    def __init__(self, clock: simpy.Environment, count: int) -> None:
+    def __init__(self, clock: Clock, count: int) -> None:
         """Begin with no step done."""
         self._clock = clock
         self._done = [0] * count
