@@ -15,6 +15,7 @@ from typing import Literal
 
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.operators import Elementwise, LocallyConnected, Operator, Split
+from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.models.wiring import CHAIN, PREVIOUS, Reads
 from rehearsal.models.work import Share
 
@@ -107,6 +108,7 @@ class Model:
         family: which kind of network (`gpt`, `llama with flash attention`,
             `convolutional`, …); what was measured of one says little of another.
         notes: what of the network's own file is not in the layers.
+        shape: the dimensions of a transformer; None for other models.
     """
 
     name: str
@@ -115,6 +117,7 @@ class Model:
     attention: Literal["causal", "full", "none"] = "none"
     family: str = "convolutional"
     notes: tuple[str, ...] = ()
+    shape: TransformerShape | None = None
 
     @property
     def parameters(self) -> int:

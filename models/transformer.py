@@ -44,6 +44,7 @@ def transformer(name: str, shape: TransformerShape) -> Model:
         tokens_per_sample=shape.sequence_length,
         attention="causal" if shape.traits.is_causal else "full",
         family=shape.label,
+        shape=shape,
     )
 
 

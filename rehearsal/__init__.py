@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.analyses.traces import compare_trace
     from rehearsal.simulator.api import Result, simulate
     from rehearsal.simulator.errors import PlanError, RehearsalError
+    from rehearsal.simulator.interop.exporting import export_plan
     from rehearsal.simulator.interop.importing import import_plan
     from rehearsal.simulator.output.plot import plot_breakdown, plot_timeline
     from rehearsal.simulator.planning.plan import Plan
@@ -39,6 +40,7 @@ else:
         "Search": "rehearsal.simulator.analyses.search",
         "compare": "rehearsal.simulator.analyses.comparing",
         "compare_trace": "rehearsal.simulator.analyses.traces",
+        "export_plan": "rehearsal.simulator.interop.exporting",
         "import_plan": "rehearsal.simulator.interop.importing",
         "learn": "rehearsal.simulator.analyses.learning",
         "plot_breakdown": "rehearsal.simulator.output.plot",
@@ -71,6 +73,7 @@ __all__ = [
     "Search",
     "compare",
     "compare_trace",
+    "export_plan",
     "import_plan",
     "learn",
     "plot_breakdown",

@@ -9,6 +9,7 @@ import click
 from rehearsal.simulator.cli.calibrate import calibrate
 from rehearsal.simulator.cli.catalogue import check, list_, schema
 from rehearsal.simulator.cli.compare import compare
+from rehearsal.simulator.cli.export import export
 from rehearsal.simulator.cli.group import PlanFirst
 from rehearsal.simulator.cli.import_ import import_
 from rehearsal.simulator.cli.init import init
@@ -26,6 +27,7 @@ from rehearsal.simulator.version import VERSION
     commands=[
         init,
         import_,
+        export,
         predict,
         check,
         schema,

@@ -12,21 +12,20 @@ from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.machine import Place, place
 from rehearsal.simulator.interop.importing.numbers import flag, integer
+from rehearsal.simulator.interop.names import (
+    DEEPSPEED,
+    DEEPSPEED_COMMENT,
+    DEEPSPEED_OPTIMIZERS,
+    plan_value,
+)
 from rehearsal.topologies.units import format_quantity
 
-_BATCH = ("train_batch_size", "train_micro_batch_size_per_gpu")
+_BATCH = (DEEPSPEED["batch.global"], DEEPSPEED["batch.micro"])
 _SPEAKING = {
     *(*_BATCH, "gradient_accumulation_steps", "zero_optimization", "fp16", "bf16"),
     *("optimizer", "zero_allow_untested_optimizer", "pipeline", "steps_per_print"),
 }
 _PER_NODE = 8
-_OPTIMIZERS = {
-    **dict.fromkeys(("adam", "adamw", "fusedadam", "cpuadam", "lamb"), "adam"),
-    **dict.fromkeys(("onebitadam", "onebitlamb", "zerooneadam"), "adam"),
-    **dict.fromkeys(("sgd", "momentum"), "momentum"),
-    **dict.fromkeys(("adagrad", "deepspeedcpuadagrad"), "adagrad"),
-    "muon": "muon",
-}
 _ONE_BIT = {"onebitadam", "onebitlamb", "zerooneadam"}
 _USUAL = {
     "bert": "bert-large",
@@ -81,11 +80,13 @@ def read_deepspeed(content: Mapping[str, Any], draft: Draft, path: Path) -> None
     if not _SPEAKING & content.keys():
         problem = "is JSON, but has no DeepSpeed key such as train_batch_size"
         raise PlanError([Fault("file", problem, "", 1, 1)], str(path))
-    used = set()
+    used = {DEEPSPEED_COMMENT}
     draft.set("training.library", "deepspeed")
     _read_network(draft, str(path))
-    used |= _read_states(_table(content, "zero_optimization"), draft)
     used |= _read_formats(content, draft)
+    used |= _read_states(content, draft)
+    used |= _read_degrees(content, draft)
+    used |= _read_recomputation(content, draft)
     used |= _read_optimizer(content, draft)
     used |= _read_batch(content, draft)
     for key, value in _leaves(content):
@@ -97,6 +98,12 @@ def read_deepspeed(content: Mapping[str, Any], draft: Draft, path: Path) -> None
 def _table(content: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     value = content.get(name)
     return value if isinstance(value, Mapping) else {}
+
+
+def _setting(content: Mapping[str, Any], key: str) -> Any:
+    """The value that corresponds to a plan key; None if the file has none."""
+    table, _, name = DEEPSPEED[key].partition(".")
+    return _table(content, table).get(name)
 
 
 def _leaves(content: Mapping[str, Any], depth: int = 2) -> Iterator[tuple[str, str]]:
@@ -120,10 +127,10 @@ def _read_network(draft: Draft, name: str) -> None:
     draft.set("model.name", model, note)
 
 
-def _read_states(zero: Mapping[str, Any], draft: Draft) -> set[str]:
+def _read_states(content: Mapping[str, Any], draft: Draft) -> set[str]:
     """ZeRO: its stage, what is on the host, its buckets."""
-    found = {"zero_optimization.stage"}
-    given = zero.get("stage", 0)
+    zero, found = _table(content, "zero_optimization"), {DEEPSPEED["parallelism.zero"]}
+    given = _setting(content, "parallelism.zero") or 0
     stage = integer(given)
     if stage not in range(4):
         stage = 0
@@ -133,22 +140,57 @@ def _read_states(zero: Mapping[str, Any], draft: Draft) -> set[str]:
                 "invalid ZeRO stage (allowed: 0 to 3); stage 0 is assumed",
             )
     draft.set("parallelism.zero", stage)
-    host = zero.get("offload_optimizer")
+    host = _setting(content, "training.offload")
     is_on_host = isinstance(host, Mapping) and host.get("device") in {"cpu", "nvme"}
     if is_on_host or flag(zero.get("cpu_offload")):
         draft.set("training.offload", True)
         found |= {"zero_optimization.cpu_offload"}
         if isinstance(host, Mapping) and set(host) <= {"device", "pin_memory"}:
-            found.add("zero_optimization.offload_optimizer")
-    if stage == 2 and flag(zero.get("overlap_comm")):
-        draft.set("synchronization.overlap", True)
-        found.add("zero_optimization.overlap_comm")
-    elements = _count(zero.get("reduce_bucket_size"))
+            found.add(DEEPSPEED["training.offload"])
+    overlaps = flag(_setting(content, "synchronization.overlap"))
+    if stage and overlaps is not None:
+        # Stage 3 overlaps by default, and stages 1 and 2 do not.
+        if overlaps != (stage == 3):
+            draft.set("synchronization.overlap", overlaps)
+        found.add(DEEPSPEED["synchronization.overlap"])
+    elements = _count(_setting(content, "synchronization.bucket"))
     if stage in {1, 2} and elements:
-        bucket = format_quantity(2.0 * elements, "B", 3)
+        size = 4 if draft.values.get("training.gradient_precision") == "fp32" else 2
+        bucket = format_quantity(float(size * elements), "B", 3)
         draft.set("synchronization.bucket", bucket)
-        found.add("zero_optimization.reduce_bucket_size")
+        found.add(DEEPSPEED["synchronization.bucket"])
     return found
+
+
+def _read_degrees(content: Mapping[str, Any], draft: Draft) -> set[str]:
+    """AutoTP, AutoEP and pipeline stages."""
+    used = {"expert_parallel.enabled"}
+    has_experts = flag(_table(content, "expert_parallel").get("enabled"))
+    for name in ("tensor", "pipeline", *["expert"] * bool(has_experts)):
+        key = f"parallelism.{name}"
+        if degree := _count(_setting(content, key)):
+            used.add(DEEPSPEED[key])
+        if degree > 1:
+            draft.assume(key, degree, "")
+    return used
+
+
+def _read_recomputation(content: Mapping[str, Any], draft: Draft) -> set[str]:
+    key, sharded = "parallelism.recompute", "parallelism.recompute_divided"
+    interval, used = integer(_setting(content, key)), set()
+    is_sharded = flag(_setting(content, sharded))
+    if interval is not None and draft.number("parallelism.pipeline") > 1:
+        draft.set(key, "full" if interval > 0 else "none")
+        used.add(DEEPSPEED[key])
+    elif is_sharded is not None:
+        draft.set(key, "full", "assumed, because the file configures checkpointing")
+    elif _count(_setting(content, "parallelism.tensor")) > 1:
+        draft.set(key, "none", "assumed, because the file configures no checkpointing")
+    if is_sharded is not None and draft.values.get(key) == "full":
+        used.add(DEEPSPEED[sharded])
+        if is_sharded and draft.number("parallelism.tensor") > 1:
+            draft.set(sharded, True)
+    return used
 
 
 def _read_formats(content: Mapping[str, Any], draft: Draft) -> set[str]:
@@ -166,26 +208,31 @@ def _read_formats(content: Mapping[str, Any], draft: Draft) -> set[str]:
         precision = "fp16"
         used.add("amp.enabled")
     draft.set("training.precision", precision)
+    gradients = _setting(content, "training.gradient_precision")
+    if gradients in (precision, "fp32"):
+        draft.set("training.gradient_precision", gradients)
+        used.add(DEEPSPEED["training.gradient_precision"])
     return used
 
 
 def _read_optimizer(content: Mapping[str, Any], draft: Draft) -> set[str]:
-    name = _table(content, "optimizer").get("type")
+    name = _setting(content, "training.optimizer")
     if not isinstance(name, str):
         return set()
     folded = name.lower().replace("_", "")
-    if folded not in _OPTIMIZERS:
+    optimizer = plan_value(DEEPSPEED_OPTIMIZERS, folded)
+    if optimizer is None and folded not in _ONE_BIT:
         draft.leave(
             f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam"
         )
-    draft.set("training.optimizer", _OPTIMIZERS.get(folded, "adam"))
+    draft.set("training.optimizer", optimizer or "adam")
     if folded in _ONE_BIT:
         draft.set(
             "synchronization.compression",
             "one-bit",
             "1-bit optimizer, modelled after its warm-up phase",
         )
-    return {"optimizer.type"}
+    return {DEEPSPEED["training.optimizer"]}
 
 
 def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
@@ -204,15 +251,20 @@ def _read_batch(content: Mapping[str, Any], draft: Draft) -> set[str]:
     if whole and whole % draft.number("batch.micro") == 0:
         draft.assume("batch.global", whole, "")
     draft.is_batch_local = not whole
+    replica = draft.number("parallelism.tensor") * draft.number("parallelism.pipeline")
+    devices *= replica
     per_node = min(devices or _PER_NODE, _PER_NODE)
     nodes = draft.number("cluster.nodes", max(1, devices // per_node))
     per_node = draft.number("cluster.devices_per_node", per_node)
     if "batch.global" not in draft.values:
-        portion = draft.number("batch.micro") * (rounds or 1) * nodes * per_node
+        replicas = max(1, nodes * per_node // replica)
+        portion = draft.number("batch.micro") * (rounds or 1) * replicas
         draft.set(
-            "batch.global", portion, "micro-batch size x accumulation steps x GPUs"
+            "batch.global", portion, "micro-batch size x accumulation steps x replicas"
         )
-    place(draft, Place(0, 0, draft.source), sizes=[(nodes, per_node)])
+    # All three batch sizes together fix the number of GPUs.
+    is_fixed = whole * replica == micro * rounds * nodes * per_node > 0
+    place(draft, Place(nodes * is_fixed, 0, draft.source), sizes=[(nodes, per_node)])
     return {
         name
         for name in (*_BATCH, "gradient_accumulation_steps")

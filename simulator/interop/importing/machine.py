@@ -8,6 +8,7 @@ from math import ceil, prod
 from typing import NamedTuple
 
 from rehearsal.simulator.interop.importing.draft import Draft
+from rehearsal.simulator.interop.names import NCCL_DISABLES
 
 _PER_NODE = 8
 _MOST_NODES = 4096
@@ -33,13 +34,6 @@ _DEVICES: Mapping[str, Usual] = {
     "mi300x": Usual("mi300x", "roce-400", 8),
     "mi250x": Usual("mi250x-gcd", "slingshot-200", 4),
 }
-
-
-_SWITCHED_OFF: Mapping[str, tuple[str, str]] = {
-    "NCCL_P2P_DISABLE": ("1", "cluster.peer_to_peer"),
-    "NCCL_NVLS_ENABLE": ("0", "cluster.switch_sums"),
-}
-"""Variables of NCCL that switch links off, each with the value for that and its key."""
 
 
 class Place(NamedTuple):
@@ -99,7 +93,7 @@ def read_environment(variables: Mapping[str, str], draft: Draft) -> None:
     """
     if draft.number("cluster.devices_per_node") == 1:
         return
-    for name, (value, key) in _SWITCHED_OFF.items():
+    for key, (name, value) in NCCL_DISABLES.items():
         if variables.get(name) == value:
             draft.assume(key, False, f"{name}={value}")
 

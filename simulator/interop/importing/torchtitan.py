@@ -11,18 +11,16 @@ from rehearsal.simulator.interop.importing.machine import Place, place
 from rehearsal.simulator.interop.importing.numbers import flag, integer
 from rehearsal.simulator.interop.importing.stages import divide_blocks
 from rehearsal.simulator.interop.importing.torchtitan_networks import network_of
+from rehearsal.simulator.interop.names import (
+    TORCH_CONTEXT,
+    TORCHTITAN,
+    TORCHTITAN_SCHEDULES,
+    plan_value,
+)
 from rehearsal.simulator.planning.text.dumping import toml_value
 
 _SIZE = re.compile(r"\b(\d{1,6})\s*x?\s*(?:[A-Z]{1,2}\d{3}\w*\s+)?GPUs?\b")
 _PER_NODE = 8
-_SCHEDULES = {
-    "1f1b": "1f1b",
-    "gpipe": "gpipe",
-    "interleaved1f1b": "interleaved",
-    "flexibleinterleaved1f1b": "interleaved",
-    "zbvzerobubble": "zb-v",
-    "dualpipev": "dualpipe",
-}
 _CHUNKS = {"interleaved": 2, "zb-v": 2}
 _LEARNING = "affects convergence, not step time"
 _APART = "outside the training step (logging, checkpoints, evaluation, profiling)"
@@ -85,6 +83,10 @@ class _Settings:
                 return self.at(key, default)
         return default
 
+    def of(self, key: str, default: Any) -> Any:
+        """Value of the setting that corresponds to a plan key, or its default."""
+        return self.get(TORCHTITAN[key].partition(".")[2], default)
+
     def at(self, key: str, default: Any) -> Any:
         """Value of a dotted key as the default's type, or else that default."""
         self.used.add(key)
@@ -111,13 +113,13 @@ def read_torchtitan(tables: Mapping[str, Any], text: str, draft: Draft) -> None:
     draft.title = settings.at("job.description", "")[:200]
     name = settings.at("model.name", "llama3")
     layers = network_of(name, settings.at("model.flavor", "debugmodel"), draft)
-    draft.set("model.sequence_length", settings.get("seq_len", 2048))
+    draft.set("model.sequence_length", settings.of("model.sequence_length", 2048))
     _read_library(settings, draft)
     _read_degrees(settings, draft)
     _read_schedule(settings, draft, layers)
     _read_recomputation(settings, draft)
     _read_batch(settings, draft, text)
-    steps = settings.get("steps", 0)
+    steps = settings.of("run.steps", 0)
     draft.set("run.steps", steps if steps > 0 else None)
     for key, value in settings.values.items():
         if key in settings.unreadable:
@@ -140,7 +142,7 @@ def _read_library(settings: _Settings, draft: Draft) -> None:
         map(str, converters)
     ):
         draft.set("training.precision", "fp8")
-    elif settings.get("mixed_precision_param", "bfloat16") == "float32":
+    elif settings.of("training.precision", "bfloat16") == "float32":
         draft.set("training.precision", "fp32")
     optimizer = settings.at("optimizer.name", "AdamW")
     if optimizer.lower() not in {"adam", "adamw"}:
@@ -148,36 +150,37 @@ def _read_library(settings: _Settings, draft: Draft) -> None:
             f"optimizer.name = {_short(optimizer)}",
             "unsupported optimizer, modelled as Adam",
         )
-    if settings.get("enable_cpu_offload", default=False):
+    if settings.of("training.offload", default=False):
         draft.set("training.offload", True)
 
 
 def _read_degrees(settings: _Settings, draft: Draft) -> None:
     for degree in ("tensor", "pipeline", "context", "expert"):
-        count = settings.get(f"{degree}_parallel_degree", 1)
+        count = settings.of(f"parallelism.{degree}", 1)
         if count > 1:
             draft.set(f"parallelism.{degree}", count)
-    if settings.get("expert_tensor_parallel_degree", 1) == 1 and (
+    if settings.of("parallelism.expert_tensor", 1) == 1 and (
         {"parallelism.expert", "parallelism.tensor"} <= draft.values.keys()
     ):
         draft.set("parallelism.expert_tensor", 1)
-    if settings.get("enable_async_tensor_parallel", default=False) and (
+    if settings.of("parallelism.async_tensor", default=False) and (
         draft.number("parallelism.tensor") > 1
     ):
         draft.set("parallelism.async_tensor", True)
-    if settings.get("fsdp_reshard_after_forward", "default") == "never":
+    if settings.of("parallelism.reshard", "default") == "never":
         draft.set("parallelism.reshard", False)
-    if settings.get("context_parallel_rotate_method", "allgather") == "allgather" and (
-        draft.number("parallelism.context") > 1
-    ):
+    method = plan_value(
+        TORCH_CONTEXT, settings.of("parallelism.context_method", "allgather")
+    )
+    if method == "all-gather" and draft.number("parallelism.context") > 1:
         draft.set("parallelism.context_method", "all-gather")
 
 
 def _read_schedule(settings: _Settings, draft: Draft, layers: int) -> None:
-    name = settings.get("pipeline_parallel_schedule", "1F1B")
+    name = settings.of("parallelism.schedule", "1F1B")
     if draft.number("parallelism.pipeline") == 1:
         return
-    schedule = _SCHEDULES.get(name.lower())
+    schedule = plan_value(TORCHTITAN_SCHEDULES, name)
     if schedule is None:
         draft.leave(
             f"pipeline_parallel_schedule = {_short(name)}",
@@ -191,9 +194,9 @@ def _read_schedule(settings: _Settings, draft: Draft, layers: int) -> None:
 
 
 def _read_recomputation(settings: _Settings, draft: Draft) -> None:
-    mode = settings.at("activation_checkpoint.mode", "selective")
-    every = integer(settings.values.get("activation_checkpoint.selective_ac_option", 2))
-    settings.used.add("activation_checkpoint.selective_ac_option")
+    mode = settings.at(TORCHTITAN["parallelism.recompute"], "selective")
+    every = integer(settings.values.get(TORCHTITAN["parallelism.layers"], 2))
+    settings.used.add(TORCHTITAN["parallelism.layers"])
     if mode in {"none", "full"}:
         draft.set("parallelism.recompute", mode)
     elif mode == "selective" and every is not None and every > 0:
@@ -210,8 +213,8 @@ def _read_recomputation(settings: _Settings, draft: Draft) -> None:
 def _read_batch(settings: _Settings, draft: Draft, text: str) -> None:
     """Batch, replicas and the devices that they need."""
     local = max(1, settings.get("batch_size", 0) or settings.get("local_batch_size", 8))
-    replicated = max(1, settings.get("data_parallel_replicate_degree", 1))
-    divided = settings.get("data_parallel_shard_degree", -1)
+    replicated = max(1, settings.of("parallelism.data", 1))
+    divided = settings.of("parallelism.shard", -1)
     divided = settings.get("data_parallel_degree", divided)
     inner = 1
     for degree in ("tensor", "pipeline", "context"):
@@ -231,11 +234,11 @@ def _read_batch(settings: _Settings, draft: Draft, text: str) -> None:
         draft.set("parallelism.shard", max(1, replicas // replicated))
     micro = local
     if draft.number("parallelism.pipeline") > 1:
-        micro = max(1, settings.get("pipeline_parallel_microbatch_size", 1))
+        micro = max(1, settings.of("batch.micro", 1))
         parts = settings.get("pipeline_parallel_microbatches", 0)
         micro = max(1, local // parts) if parts else micro
     draft.set("batch.micro", micro)
-    whole = settings.get("global_batch_size", -1)
+    whole = settings.of("batch.global", -1)
     plan = whole if whole > 0 else local * replicas
     draft.set(
         "batch.global",

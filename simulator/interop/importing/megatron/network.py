@@ -7,6 +7,7 @@ from math import ceil
 
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.megatron.options import Options
+from rehearsal.simulator.interop.names import MEGATRON
 
 _TOKENIZERS = {
     "bertwordpiecelowercase": 30522,
@@ -41,7 +42,7 @@ def read_network(options: Options, draft: Draft) -> None:
     """Fill in the table `model`."""
     program = " ".join(options.programs)
     is_gated = options.has("swiglu")
-    experts = options.largest("num-experts")
+    experts = options.largest(*MEGATRON["model.experts"])
     family = "bert" if "bert" in program else "gpt"
     if is_gated or (experts or 1) > 1:
         family = "llama"
@@ -69,7 +70,7 @@ def read_network(options: Options, draft: Draft) -> None:
 
 
 def _read_blocks(options: Options, draft: Draft) -> None:
-    whole = options.number("num-layers")
+    whole = options.number(*MEGATRON["model.layers"])
     encoder = options.number("encoder-num-layers")
     decoder = options.number("decoder-num-layers")
     layers = whole or encoder or 0
@@ -86,9 +87,9 @@ def _read_blocks(options: Options, draft: Draft) -> None:
 def _read_dimensions(
     options: Options, draft: Draft, family: str, *, is_gated: bool
 ) -> None:
-    hidden = options.number("hidden-size") or _USUAL["hidden"]
-    inner = options.number("ffn-hidden-size")
-    if options.number("hidden-size"):
+    hidden = options.number(*MEGATRON["model.hidden"]) or _USUAL["hidden"]
+    inner = options.number(*MEGATRON["model.feed_forward"])
+    if options.number(*MEGATRON["model.hidden"]):
         draft.set("model.hidden", hidden)
     if inner is None and family == "llama":
         # Megatron-LM's own default: as many weights as 4h without a gate.
@@ -104,7 +105,7 @@ def _read_dimensions(
         draft.set("model.feed_forward", _gated(inner), note)
     elif inner:
         draft.set("model.feed_forward", inner)
-    tokens = options.number("seq-length", "encoder-seq-length")
+    tokens = options.number(*MEGATRON["model.sequence_length"])
     second = options.number("decoder-seq-length")
     if second and tokens and second != tokens:
         draft.leave(
@@ -126,19 +127,27 @@ def _gated(inner: int) -> int:
 
 
 def _read_heads(options: Options, draft: Draft) -> None:
-    heads = options.number("num-attention-heads")
+    heads = options.number(*MEGATRON["model.heads"])
     draft.set("model.heads", heads)
     if options.has("group-query-attention"):
-        draft.set("model.kv_heads", options.number("num-query-groups"))
-    width = options.number("kv-channels")
+        draft.set("model.kv_heads", options.number(*MEGATRON["model.kv_heads"]))
+    width = options.number(*MEGATRON["model.head_width"])
     hidden = draft.number("model.hidden", 0)
     if options.has("multi-latent-attention", "kv-lora-rank"):
         draft.values.pop("model.kv_heads", None)
-        draft.set("model.query_rank", options.number("q-lora-rank") or 0)
-        draft.set("model.kv_rank", options.number("kv-lora-rank") or 512)
-        draft.set("model.plain_width", options.number("qk-head-dim") or 128)
-        draft.set("model.rotary_width", options.number("qk-pos-emb-head-dim") or 64)
-        draft.set("model.value_width", options.number("v-head-dim") or 128)
+        draft.set(
+            "model.query_rank", options.number(*MEGATRON["model.query_rank"]) or 0
+        )
+        draft.set("model.kv_rank", options.number(*MEGATRON["model.kv_rank"]) or 512)
+        draft.set(
+            "model.plain_width", options.number(*MEGATRON["model.plain_width"]) or 128
+        )
+        draft.set(
+            "model.rotary_width", options.number(*MEGATRON["model.rotary_width"]) or 64
+        )
+        draft.set(
+            "model.value_width", options.number(*MEGATRON["model.value_width"]) or 128
+        )
     elif width and heads and width * heads != hidden:
         draft.set("model.head_width", width)
 
@@ -147,23 +156,23 @@ def _read_experts(
     options: Options, draft: Draft, experts: int, *, is_gated: bool
 ) -> None:
     draft.set("model.experts", experts)
-    chosen = options.number("moe-router-topk", "topk")
+    chosen = options.number(*MEGATRON["model.top_k"])
     # DeepSpeed's experts take one of each token, Megatron-Core's two.
     usual = 1 if options.has("deepspeed", "moe-expert-parallel-size") else 2
     draft.set("model.top_k", min(chosen or usual, experts))
-    width = options.number("moe-ffn-hidden-size")
+    width = options.number(*MEGATRON["model.expert_feed_forward"])
     if width:
         inner = width if is_gated else _gated(width)
         draft.set("model.expert_feed_forward", inner)
     inner = width or draft.number("model.feed_forward", 1)
-    shared = options.number("moe-shared-expert-intermediate-size")
+    shared = options.number(*MEGATRON["model.shared_experts"])
     if shared:
         note = "" if shared % inner == 0 else f"total shared-expert FFN size {shared}"
         draft.set("model.shared_experts", max(1, round(shared / inner)), note)
-    factor = options.fraction("moe-expert-capacity-factor")
+    factor = options.fraction(*MEGATRON["model.capacity_factor"])
     if factor and factor > 0:
         draft.set("model.capacity_factor", factor)
-    pattern = options.text("moe-layer-freq", "expert-interval")
+    pattern = options.text(*MEGATRON["model.dense_layers"])
     if pattern is None:
         return
     dense = _dense_layers(pattern)
@@ -195,7 +204,7 @@ def _read_vocabulary(options: Options, draft: Draft, program: str) -> None:
     if padded:
         draft.set("model.vocabulary", padded)
         return
-    tokens, note = options.number("vocab-size"), ""
+    tokens, note = options.number(*MEGATRON["model.vocabulary"]), ""
     kinds = ("patch-tokenizer-type", "tokenizer-type")
     kind = (options.text(*kinds) or "").lower()
     names = ("tokenizer-model", "tokenizer-name-or-path", "vocab-file")

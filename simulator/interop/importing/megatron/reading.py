@@ -13,6 +13,7 @@ from rehearsal.simulator.interop.importing.megatron.options import Options
 from rehearsal.simulator.interop.importing.megatron.reasons import reason_for
 from rehearsal.simulator.interop.importing.megatron.splits import (
     read_degrees,
+    read_groups,
     read_splits,
 )
 from rehearsal.simulator.interop.importing.megatron.training import (
@@ -76,6 +77,7 @@ def read_megatron(
     read_splits(options, draft)
     read_training(options, draft)
     place(draft, Place(nodes, per_node, f"{draft.source}\n{text}"))
+    read_groups(options, draft)
     read_environment(_environment(reading), draft)
     for line in options.unknown:
         draft.leave(

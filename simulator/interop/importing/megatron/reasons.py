@@ -76,7 +76,6 @@ _ALONE: Mapping[str, str] = {
     "step-batch-size-schedule": (
         "batch size ramp-up is not modelled; the full batch is used from the first step"
     ),
-    "pipeline-model-parallel-layout": "layers are split evenly across pipeline stages",
     "window-size": "sliding-window attention is modelled as full attention",
     "overlap-param-gather": (
         "the parameter all-gather is modelled after the optimizer step, without overlap"

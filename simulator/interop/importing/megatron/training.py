@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.megatron.options import Options
+from rehearsal.simulator.interop.names import MEGATRON, MEGATRON_OPTIMIZERS, plan_value
 from rehearsal.topologies.units import format_quantity
 
 # Options that Megatron-LM dropped, or that only its descendants of that time have.
@@ -12,25 +13,20 @@ _OLD = (
     *("data-impl", "deepspeed", "model-parallel-size", "batch-size"),
     *("scaled-upper-triang-masked-softmax-fusion", "checkpoint-num-layers"),
 )
-_OPTIMIZERS = {
-    **dict.fromkeys(("adam", "adamw", "fusedadam", "lamb"), "adam"),
-    **dict.fromkeys(("sgd", "momentum"), "momentum"),
-    **dict.fromkeys(("muon", "dist_muon"), "muon"),
-}
 _FORMATS = {"fp32": "fp32", "bf16": "bf16", "fp16": "fp16"}
 
 
 def read_batch(options: Options, draft: Draft) -> None:
     """Fill in the table `batch`, and how long the run is."""
-    micro = options.number("micro-batch-size", "batch-size")
+    micro = options.number(*MEGATRON["batch.micro"])
     draft.set("batch.micro", micro)
     draft.assume("batch.micro", 1, "assumed")
-    whole = options.number("global-batch-size", "train-batch-size")
+    whole = options.number(*MEGATRON["batch.global"])
     draft.set("batch.global", whole)
     for option, key in (
         ("train-tokens", "tokens"),
         ("train-samples", "samples"),
-        ("train-iters", "steps"),
+        (*MEGATRON["run.steps"], "steps"),
     ):
         amount = options.number(option)
         if amount and not any(name.startswith("run.") for name in draft.values):
@@ -51,17 +47,18 @@ def read_training(options: Options, draft: Draft) -> None:
     if not is_old:
         draft.set("training.library", "megatron-lm")
     _read_formats(options, draft)
-    name = (options.text("optimizer") or "adam").lower()
-    if name not in _OPTIMIZERS:
+    name = (options.text(*MEGATRON["training.optimizer"]) or "adam").lower()
+    optimizer = plan_value(MEGATRON_OPTIMIZERS, name)
+    if optimizer is None:
         draft.leave(
             options.shown("optimizer"), "unsupported optimizer, modelled as Adam"
         )
-    draft.set("training.optimizer", _OPTIMIZERS.get(name, "adam"))
-    if options.has("optimizer-cpu-offload", "cpu-optimizer"):
+    draft.set("training.optimizer", optimizer or "adam")
+    if options.has(*MEGATRON["training.offload"]):
         draft.set("training.offload", True)
-    if options.has("enable-cuda-graph", "cuda-graph-impl"):
+    if options.has(*MEGATRON["training.cuda_graph"]):
         draft.set("training.cuda_graph", True)
-    if not is_old and options.has("no-gradient-accumulation-fusion"):
+    if not is_old and options.has(*MEGATRON["training.fused_accumulation"]):
         draft.set("training.fused_accumulation", False)
     if options.text("cross-entropy-fusion-impl") == "te":
         draft.set("model.fused_loss", True)
@@ -99,10 +96,11 @@ def _read_formats(options: Options, draft: Draft) -> None:
 
 def _read_messages(options: Options, draft: Draft, *, is_old: bool) -> None:
     is_beside = (
-        options.has("overlap-grad-reduce") or options.text("DDP-impl") == "torch"
+        options.has(*MEGATRON["synchronization.overlap"])
+        or options.text("DDP-impl") == "torch"
     )
     draft.set("synchronization.overlap", is_beside)
-    elements = options.number("ddp-bucket-size")
+    elements = options.number(*MEGATRON["synchronization.bucket"])
     if elements:
         size = 4 if draft.values["training.gradient_precision"] == "fp32" else 2
         bucket = format_quantity(float(elements * size), "B", 3)

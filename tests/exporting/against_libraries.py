@@ -1,0 +1,71 @@
+"""Exports pass the validators of the libraries that they are for.
+
+`make test-export` installs the libraries and runs this file, which pytest does not
+collect by itself. Megatron-LM's argument parser is not on PyPI: its checks run if a
+checkout is first on the path, as with `make test-export MEGATRON_LM=DIRECTORY`.
+"""
+
+from importlib.util import find_spec
+
+import pytest
+
+from rehearsal import export_plan
+from tests.exporting import validators
+from tests.exporting.jobs import plan_of, supported_plans
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
+needs_checkout = pytest.mark.skipif(
+    find_spec("megatron").submodule_search_locations is None
+    or not find_spec("megatron.training"),
+    reason="MEGATRON_LM is not set",
+)
+COUNT = 60
+MEGATRON = ("megatron-lm", "megatron-bridge", "nemo-performance")
+CHECKS = [
+    *((library, validators.check_megatron_core) for library in MEGATRON),
+    *(
+        pytest.param(library, validators.check_megatron_lm, marks=needs_checkout)
+        for library in MEGATRON
+    ),
+    ("torchtitan", validators.check_torchtitan),
+    ("torchtitan-compiled", validators.check_torchtitan),
+    ("deepspeed", validators.check_deepspeed),
+    ("hf-ddp", validators.check_accelerate),
+    ("hf-fsdp", validators.check_accelerate),
+    ("fsdp", validators.check_accelerate),
+]
+
+
+@pytest.mark.parametrize(("library", "check"), CHECKS)
+def test_random_supported_layouts(library, check, tmp_path):
+    for plan in supported_plans(library, COUNT):
+        text = export_plan(plan)
+        print(text)  # noqa: T201 - pytest shows the last one on failure
+
+        check(plan, text, tmp_path)
+
+
+@needs_checkout
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"model": {"name": "bert-large"}},
+        {"training": {"precision": "fp16", "gradient_precision": "fp32"}},
+        {"training": {"precision": "fp32", "optimizer": "sgd"}},
+        {"training": {"precision": "fp8", "scale_group": "stage"}},
+        {"training": {"precision": "fp8", "fused_accumulation": False}},
+        {"training": {"optimizer": "muon"}},
+        {"training": {"offload": True}},
+        {"training": {"cuda_graph": True}},
+        {"parallelism": {"pipeline": 4, "stages": [0, 16, 16, 0]}},
+        {"model": {"name": "mixtral-8x7b", "top_k": 1, "capacity_factor": 1.25}},
+        {
+            "model": {"name": "deepseek-v3"},
+            "parallelism": {"expert": 32, "expert_neighbours": 8, "expert_nodes": 2},
+        },
+    ],
+)
+def test_rare_megatron_options(tables, tmp_path):
+    plan = plan_of("nemo", **tables)
+
+    validators.check_megatron_lm(plan, export_plan(plan), tmp_path)

@@ -1,0 +1,73 @@
+"""An exported accelerate job trains on two CPU processes."""
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from rehearsal import Plan, export_plan
+from tests.exporting.jobs import trainer_arguments
+
+PLAN = {
+    "model": {
+        "family": "llama",
+        "layers": 2,
+        "hidden": 32,
+        "heads": 2,
+        "feed_forward": 64,
+        "vocabulary": 64,
+        "sequence_length": 16,
+    },
+    "batch": {"global": 16, "micro": 4},
+    "parallelism": {"recompute": "full"},
+    "training": {"library": "hf-ddp", "precision": "fp32"},
+    "cluster": {"device": "epyc-7742", "devices_per_node": 2},
+    "run": {"steps": 20},
+}
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("accelerate"), reason="needs accelerate")
+def test_both_ranks_learn_the_same_weights_from_the_planned_batch(tmp_path):
+    text = export_plan(Plan.from_mapping(PLAN))
+    (tmp_path / "config.yaml").write_text(text)
+    loopback = "lo" if sys.platform == "linux" else "lo0"
+    command = [
+        *(sys.executable, "-m", "accelerate.commands.launch"),
+        *("--config_file", "config.yaml", "--main_process_ip", "127.0.0.1"),
+        *("--main_process_port", str(free_port())),
+        str(Path(__file__).with_name("tiny_trainer.py")),
+        *trainer_arguments(text),
+        *("--learning_rate", "0.01", "--logging_steps", "1", "--save_strategy", "no"),
+    ]
+    variables = {"GLOO_SOCKET_IFNAME": loopback, "HF_HUB_OFFLINE": "1"}
+
+    done = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=os.environ | variables | {"OMP_NUM_THREADS": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stderr
+    first, second = (
+        json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1)
+    )
+    assert (first["processes"], first["steps"]) == (2, 20)
+    assert first["epochs"] == 20 * 16 / 64  # the script's dataset has 64 samples
+    assert first["is_checkpointed"]
+    assert first["losses"][-1] < first["losses"][0] / 2
+    assert first["checksum"] == second["checksum"]

@@ -1,0 +1,224 @@
+"""`simulate export` writes what a library needs to launch a plan."""
+
+import json
+import shutil
+
+import pytest
+
+from rehearsal import PlanError, export_plan, import_plan, simulate
+from rehearsal.simulator.cli.commands import run_command
+from rehearsal.simulator.prediction.defaults import fits
+from tests.exporting.jobs import (
+    layers_per_stage,
+    plan_of,
+    run_script,
+    supported_plans,
+    trainer_arguments,
+)
+
+needs_bash = pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
+INTERLEAVED = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
+LAYOUT = (
+    *("tensor", "pipeline", "context", "data", "expert", "has_whole_experts", "zero"),
+    *("shard", "sequence", "async_tensor", "order", "schedule", "virtual_stages"),
+    *("passes_overlap", "recompute", "recompute_divided", "overlap_gather", "layers"),
+    "expert_neighbours",
+)
+
+
+def layout_of(plan):
+    mesh, training = plan.parallelism, plan.training
+    return {name: getattr(mesh, name) for name in LAYOUT} | {
+        "context_method": mesh.context > 1 and mesh.context_method,
+        "stages": layers_per_stage(plan),
+        "batch": (plan.batch.global_, plan.batch.micro),
+        "cluster": (plan.cluster.nodes, plan.cluster.devices_per_node),
+        "precision": (training.precision, training.gradient_precision),
+        "overlap": plan.synchronization.overlap,
+    }
+
+
+def imported(text, path, *overrides):
+    path.write_text(text)
+    return import_plan(path, overrides).plan
+
+
+def value_after(words, name):
+    return words[words.index(name) + 1]
+
+
+@pytest.mark.parametrize(
+    "library", ["megatron-lm", "nemo", "megatron-bridge-performance"]
+)
+def test_importing_a_megatron_script_gives_the_same_layout(library, tmp_path):
+    for index, plan in enumerate(supported_plans(library, 18)):
+        script = export_plan(plan, slurm=index % 2 == 1)
+
+        again = imported(script, tmp_path / "launch.sh")
+
+        assert layout_of(again) == layout_of(plan), script
+        assert again.cluster.device == plan.build_cluster().device.name
+        # Import has no key for QK norms or position tables, which are tiny.
+        expected = pytest.approx(plan.build_model().parameters, rel=1e-5)
+        assert again.build_model().parameters == expected
+
+
+def test_importing_a_deepspeed_file_gives_the_same_layout(tmp_path):
+    for plan in supported_plans("deepspeed", 30):
+        text, model = export_plan(plan), f"model.name={plan.model.name}"
+
+        again = imported(text, tmp_path / "ds.json", model)
+
+        if again.parallelism.recompute != plan.parallelism.recompute:
+            # The file does not decide this, so import adds it to avoid an OOM.
+            assert not fits(plan)
+            again = again.replace(recompute="none")
+        assert layout_of(again) == layout_of(plan), text
+
+
+@pytest.mark.parametrize(
+    "mesh",
+    [
+        {"pipeline": 4, "stages": [0, 11, 11, 10]},
+        {**INTERLEAVED, "overlap_sends": False},
+        {"layers": [{"match": "block", "stage_blocks": ":3", "recompute": "full"}]},
+        {"expert": 16, "expert_neighbours": 8},
+    ],
+)
+def test_rare_megatron_layouts_survive_the_round_trip(mesh, tmp_path):
+    model = "qwen3-30b-a3b" if "expert" in mesh else "llama3-8b"
+    plan = plan_of("nemo", model, parallelism=mesh)
+
+    again = imported(export_plan(plan), tmp_path / "launch.sh")
+
+    assert layout_of(again) == layout_of(plan)
+    assert again.parallelism.sends_overlap == plan.parallelism.sends_overlap
+
+
+def test_automatic_values_are_those_of_the_prediction():
+    plan = plan_of(None).replace({"batch.micro": None, "model.sequence_length": 1024})
+    predicted = simulate(plan).plan
+
+    trainer = trainer_arguments(export_plan(plan, "accelerate"))
+
+    assert predicted.batch.micro > 1
+    assert value_after(trainer, "--per_device_train_batch_size") == str(
+        predicted.batch.micro
+    )
+
+
+def test_another_library_keeps_the_layout():
+    config = json.loads(export_plan(plan_of("fsdp"), "deepspeed"))
+
+    assert config["zero_optimization"]["stage"] == 3
+
+
+@needs_bash
+def test_torchtitan_gets_the_layers_of_each_stage(tmp_path):
+    mesh = {"pipeline": 2, "stages": [17, 15], "context": 2, "shard": 8}
+
+    words = run_script(export_plan(plan_of("torchtitan", parallelism=mesh)), tmp_path)
+
+    start = words.index("--parallelism.module_fqns_per_model_part")
+    first, last = (word.split(",") for word in words[start + 1 : start + 3])
+    assert first == ["tok_embeddings", *(f"layers.{i}" for i in range(17))]
+    assert last == [*(f"layers.{i}" for i in range(17, 32)), "norm", "output"]
+    assert value_after(words, "--model.flavor") == "8B"
+    assert value_after(words, "--parallelism.data_parallel_shard_degree") == "4"
+    assert value_after(words, "--parallelism.data_parallel_replicate_degree") == "2"
+    assert value_after(words, "--training.local_batch_size") == "32"
+
+
+@needs_bash
+@pytest.mark.parametrize("library", ["megatron-lm", "torchtitan"])
+@pytest.mark.parametrize("slurm", [False, True])
+def test_a_title_stays_text(library, slurm, tmp_path):
+    title = "it's $(touch made)\ntouch made\r#SBATCH --nodes=9 `touch made` \\"
+    variables = {"SLURM_JOB_NODELIST": "localhost", "SLURM_JOB_ID": "1"}
+    script = export_plan(plan_of(library, title=title), slurm=slurm)
+
+    words = run_script(script, tmp_path, "--mine", "a b", **variables)
+
+    header = [line for line in script.splitlines() if line.startswith("#SBATCH")]
+    assert not (tmp_path / "made").exists()
+    assert words[:4] == ["--nnodes", "4", "--nproc-per-node", "8"]
+    assert words[-2:] == ["--mine", "a b"]
+    assert [line for line in header if "--nodes" in line] == [
+        "#SBATCH --nodes=4"
+    ] * slurm
+    assert all(len(line.split()) == 2 for line in header)
+
+
+@pytest.mark.parametrize(
+    ("to", "tables", "key"),
+    [
+        (
+            "megatron-lm",
+            {"parallelism": {"pipeline": 4, "schedule": "zb-h1"}},
+            "parallelism.schedule",
+        ),
+        ("megatron-lm", {"model": {"lora_rank": 8}}, "model.adapter_rank"),
+        ("megatron-lm", {"model": {"name": "resnet50"}}, "model.name"),
+        ("megatron-lm", {"training": {"optimizer": "adafactor"}}, "training.optimizer"),
+        (
+            "megatron-lm",
+            {"parallelism": {"zero": 3, "prefetch": 3}},
+            "parallelism.prefetch",
+        ),
+        (
+            "megatron-lm",
+            {"synchronization": {"scheme": "diloco", "period": 9}},
+            "synchronization.scheme",
+        ),
+        ("torchtitan", {"training": {"precision": "fp16"}}, "training.precision"),
+        ("torchtitan", {"model": {"name": "gpt2"}}, "model.name"),
+        ("deepspeed", {"training": {"precision": "fp8"}}, "training.precision"),
+        ("deepspeed", {"parallelism": {"context": 2}}, "parallelism.context"),
+        ("accelerate", {"parallelism": {"pipeline": 2}}, "parallelism.pipeline"),
+        (
+            "accelerate",
+            {"synchronization": {"compression": "top-k"}},
+            "synchronization.compression",
+        ),
+        (None, {}, "training.library"),
+        (None, {"training": {"library": "maxtext"}}, "training.library"),
+        ("maxtext", {}, "to"),
+    ],
+)
+def test_what_cannot_be_expressed_is_an_error_that_names_the_key(to, tables, key):
+    tables = dict(tables)
+    model = {"name": "llama3-8b"} | tables.pop("model", {})
+    plan = plan_of(None, model, **tables)
+
+    with pytest.raises(PlanError) as raised:
+        export_plan(plan, to)
+
+    assert [fault.key for fault in raised.value.faults] == [key]
+
+
+@pytest.mark.parametrize("library", ["nemo", "torchtitan", "deepspeed", "hf-fsdp"])
+def test_a_dump_with_all_its_defaults_exports_the_same(library, tmp_path):
+    plan, path = plan_of(library), tmp_path / "plan.toml"
+    path.write_text(plan.dump())
+
+    assert export_plan(path) == export_plan(plan)
+
+
+def test_the_command_prints_the_export_or_the_line_of_an_error(tmp_path, capsys):
+    path = tmp_path / "plan.toml"
+    path.write_text(
+        '[model]\nname = "llama3-8b"\n[batch]\nglobal = 8\n[parallelism]\ncontext = 2\n'
+        '[cluster]\ndevice = "h100"\ndevices_per_node = 8\n'
+    )
+
+    assert (
+        run_command(
+            ["export", str(path), "--to", "nemo", "--set", "parallelism.zero=1"]
+        )
+        == 0
+    )
+    assert "--context-parallel-size 2" in capsys.readouterr().out
+    with pytest.raises(PlanError, match=r"plan.toml:6:\d+: parallelism.context"):
+        run_command(["export", str(path), "--to", "deepspeed"])
+    with pytest.raises(PlanError, match="--slurm"):
+        run_command(["export", str(path), "--to", "deepspeed", "--slurm"])

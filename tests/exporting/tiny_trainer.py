@@ -1,0 +1,39 @@
+"""A user's training script: a tiny Llama that learns to count, with the Trainer."""
+
+import json
+from pathlib import Path
+
+import torch
+from transformers import (
+    HfArgumentParser,
+    LlamaConfig,
+    LlamaForCausalLM,
+    Trainer,
+    TrainingArguments,
+)
+
+if __name__ == "__main__":
+    (arguments,) = HfArgumentParser(TrainingArguments).parse_args_into_dataclasses()
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(
+        LlamaConfig(
+            vocab_size=64,
+            hidden_size=32,
+            intermediate_size=64,
+            num_hidden_layers=2,
+            num_attention_heads=2,
+        )
+    )
+    rows = [(torch.arange(16) + start) % 64 for start in range(64)]
+    data = [{"input_ids": row, "labels": row} for row in rows]
+    trainer = Trainer(model=model, args=arguments, train_dataset=data)
+    trainer.train()
+    outcome = {
+        "processes": arguments.world_size,
+        "steps": trainer.state.global_step,
+        "epochs": trainer.state.epoch,
+        "is_checkpointed": model.is_gradient_checkpointing,
+        "losses": [row["loss"] for row in trainer.state.log_history if "loss" in row],
+        "checksum": sum(weight.sum().item() for weight in model.parameters()),
+    }
+    Path(f"rank{arguments.process_index}.json").write_text(json.dumps(outcome))
