@@ -14,7 +14,7 @@ TORCH := torch==$(shell sed -n 's/^torch==//p' constraints.txt)+cpu
 TORCH_INDEX ?= https://download.pytorch.org/whl/cpu
 endif
 
-.PHONY: demo study notebooks test test-slow check lint types clean
+.PHONY: demo study notebooks test test-slow test-export check lint types clean
 
 demo: $(VENV)/core.stamp
 	$(BIN)/simulate plans/llama3-70b-64gpu.toml
@@ -38,6 +38,12 @@ test: $(VENV)/dev.stamp
 # Real torch.distributed runs, emulated networks, installs and the notebooks.
 test-slow: $(VENV)/dev.stamp
 	$(PYTEST) -m slow --nbmake --nbmake-timeout=180 tests notebooks $(PYTEST_ARGS)
+
+# Exports against the libraries' own validators. These need 1 GB, so CI leaves this out.
+# MEGATRON_LM=DIRECTORY adds the argument parser of a Megatron-LM checkout.
+test-export: $(VENV)/libraries.stamp
+	PYTHONPATH=$(if $(MEGATRON_LM),$(MEGATRON_LM):)$(VENV)/libraries \
+	  $(BIN)/pytest tests/exporting/against_libraries.py $(PYTEST_ARGS)
 
 # mypy uses one core, so it runs alongside the tests.
 check: lint
@@ -66,6 +72,11 @@ ifdef TORCH
 endif
 	$(PIP) -e '.[dev]'
 	touch $@ $(VENV)/core.stamp
+
+$(VENV)/libraries.stamp: $(VENV)/dev.stamp tests/exporting/libraries.txt
+	rm -rf $(VENV)/libraries
+	DS_BUILD_OPS=0 $(PIP) --no-deps --target $(VENV)/libraries -r tests/exporting/libraries.txt
+	touch $@
 
 clean:
 	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist

@@ -113,6 +113,12 @@ def test_another_library_keeps_the_layout():
     assert config["zero_optimization"]["stage"] == 3
 
 
+def test_a_plan_without_a_library_keeps_its_overlap_in_megatron():
+    # Megatron-LM's own default does not overlap the gradient reduction.
+    assert "--overlap-grad-reduce" in export_plan(plan_of(None), "megatron-lm")
+    assert "--overlap-grad-reduce" not in export_plan(plan_of("megatron-lm"))
+
+
 @needs_bash
 def test_torchtitan_gets_the_layers_of_each_stage(tmp_path):
     mesh = {"pipeline": 2, "stages": [17, 15], "context": 2, "shard": 8}

@@ -1,6 +1,7 @@
 """A library's record says which layouts it can launch."""
 
 import json
+from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -105,3 +106,24 @@ def test_an_unsupported_layout_is_predicted_with_a_warning(tmp_path, capsys):
     for text in expected:
         assert any("WARNING" in line and text in line for line in lines)
         assert any(text in note for note in notes)
+
+
+def support_row(library):
+    support = LIBRARIES[library].support
+    cells = (support.features, support.schedules, support.zero, support.recompute)
+    listed = (", ".join(map(str, cell)) or "none" for cell in cells)
+    return f"| `{library}` | {' | '.join(listed)} | {support.version} |"
+
+
+def test_the_manual_lists_what_each_library_supports():
+    page = (Path(__file__).parents[2] / "docs" / "libraries.md").read_text("utf-8")
+
+    rows = {
+        LIBRARIES[name].support.source
+        for name in LIBRARIES
+        if support_row(name) in page
+    }
+
+    assert rows == {record.support.source for record in LIBRARIES.values()}
+    assert support_row("hf-ddp") in page
+    assert support_row("hf-fsdp") in page

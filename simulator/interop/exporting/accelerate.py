@@ -23,6 +23,7 @@ _OPTIMIZERS = {
     "adafactor": ("adafactor",),
     "adagrad": ("adagrad",),
     "sgd": ("sgd",),
+    "momentum": ("sgd",),
 }
 _MIB = parse_quantity("1 MiB", "B")
 
@@ -119,6 +120,8 @@ def _trainer_arguments(job: Job) -> Iterator[str]:
     yield option("gradient_accumulation_steps", plan.num_microbatches)
     yield option("max_steps", job.steps)
     yield option("optim", job.named("training.optimizer", _OPTIMIZERS))
+    if training.optimizer == "momentum":
+        yield option("optim_args", "momentum=0.9")
     if training.precision != "fp32":
         yield option(training.precision, "true")
     if plan.build_cluster().device.is_processor:

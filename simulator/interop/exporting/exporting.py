@@ -30,20 +30,25 @@ class _Format(NamedTuple):
         libraries: the values of `training.library` that it launches.
         write: returns its text, and adds errors to the job.
         keys: the keys that it expresses, in addition to `_COMMON_KEYS`.
+        carried: defaults that a plan keeps when it comes from another library,
+            because they change its step time or memory and the format has options.
         is_script: whether it is a shell script, which can have a Slurm header.
     """
 
     libraries: tuple[str, ...]
     write: Callable[[Job], str]
     keys: tuple[str, ...]
+    carried: tuple[str, ...] = ()
     is_script: bool = False
 
 
+_GRADIENT_KEYS = ("synchronization.overlap", "training.gradient_precision")
 _FORMATS: Mapping[str, _Format] = {
     "megatron-lm": _Format(
         tuple(name for name in LIBRARIES if LIBRARIES[name].support is MEGATRON),
         megatron.write,
         megatron.KEYS,
+        carried=(*_GRADIENT_KEYS, "parallelism.overlap_gather"),
         is_script=True,
     ),
     "torchtitan": _Format(
@@ -52,7 +57,9 @@ _FORMATS: Mapping[str, _Format] = {
         torchtitan.KEYS,
         is_script=True,
     ),
-    "deepspeed": _Format(("deepspeed",), deepspeed.write, deepspeed.KEYS),
+    "deepspeed": _Format(
+        ("deepspeed",), deepspeed.write, deepspeed.KEYS, _GRADIENT_KEYS
+    ),
     "accelerate": _Format(
         ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp"),
         accelerate.write,
@@ -153,8 +160,9 @@ def _resolved(plan: Plan, target: str, to: str | None) -> Plan:
     if to not in {None, target}:
         changes["training.library"] = to
     elif library not in _FORMATS[target].libraries:
-        trainer = "hf-fsdp" if mesh.zero else "hf-ddp"
+        trainer = "hf-fsdp" if mesh.zero or mesh.tensor > 1 else "hf-ddp"
         changes["training.library"] = trainer if target == "accelerate" else target
+        changes |= {key: value_of(chosen, key) for key in _FORMATS[target].carried}
     return plan.replace(changes)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from textwrap import wrap
 from typing import Any
 
 from rehearsal.models.model import Model
@@ -13,6 +14,7 @@ from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.simulator.prediction.budget.cost import num_steps
 
 _TRIAL_STEPS = 100
+_WIDTH = 86  # of a comment
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,8 @@ class Job:
             ),
         ]
         if len(self.stages) > 1:
-            lines.append(f"Layers per stage: {', '.join(map(str, self.stages))}.")
+            counts = ", ".join(map(str, self.stages))
+            lines += wrap(f"Layers per stage: {counts}.", _WIDTH)
         return [_one_line(line) for line in (*lines, *self.notes)]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import groupby
 
 from rehearsal.simulator.interop.exporting.job import Job
 from rehearsal.simulator.interop.exporting.megatron_model import flag, model_options
@@ -79,13 +80,24 @@ def _degrees(job: Job) -> Iterator[str]:
 def _pipeline(job: Job) -> Iterator[str]:
     mesh = job.plan.parallelism
     if len(set(job.stages)) > 1:
-        layers = "|".join(f"t*{count}" if count else "" for count in job.stages)
-        yield flag("parallelism.stages", f"E{layers}L")
+        yield flag("parallelism.stages", _layout(job.stages))
     elif mesh.virtual_stages > 1:
         yield flag("parallelism.virtual_stages", mesh.virtual_stages)
     if mesh.virtual_stages > 1 and mesh.overlap_sends is False:
         yield flag("parallelism.overlap_sends")
     yield from _switches(job, "parallelism.overlap_passes")
+
+
+def _layout(stages: tuple[int, ...]) -> str:
+    """Megatron's notation: E is the embedding, t a layer, L the loss, | a boundary.
+
+    >>> _layout((3, 4, 4, 0))
+    'Et*3|(t*4|)*2L'
+    """
+    *others, last = (f"t*{count}" if count else "" for count in stages)
+    runs = [(stage, len(list(same))) for stage, same in groupby(others)]
+    text = "".join(f"({stage}|)*{n}" if n > 1 else f"{stage}|" for stage, n in runs)
+    return f"E{text}{last}L"
 
 
 def _dispatch(job: Job) -> Iterator[str]:
