@@ -84,7 +84,7 @@ def test_the_stored_file_has_its_format():
     assert list(STORED["kinds"]) == KINDS
     assert published().intervals.keys() == set(KINDS)
     assert "generic" not in set().union(*published().fitted.values())
-    with pytest.raises(ValueError, match="write it anew"):
+    with pytest.raises(ValueError, match="rewrite it with"):
         parse({**STORED, "format": FORMAT + 1})
 
 
