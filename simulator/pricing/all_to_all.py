@@ -34,7 +34,9 @@ def exchange_group(
 ) -> Group:
     """Worst-placed group of an axis, all exchanging everything at once.
 
-    1 / bandwidth = max(stays / rate of the fabric, leaves / rate of the adapters)
+    1 / bandwidth = max(1 / rate of the fabric, leaves / rate of the adapters)
+
+    What a GPU sends to a NIC also passes through its port of the fabric.
 
     Args:
         axis: of the mesh.
@@ -48,10 +50,10 @@ def exchange_group(
     if not is_any_above_one(count):
         return ring
     inside = _inside(span, degrees, per_node)
-    stays, leaves = (inside - 1) / (count - 1), (count - inside) / (count - 1)
+    leaves = (count - inside) / (count - 1)
     network = cluster.network
     own = node_rate(cluster, profile, is_collective=True) / per_node
-    slowest = maximum(stays / adapter_rate(cluster.fabric, profile), leaves / own)
+    slowest = maximum(1 / adapter_rate(cluster.fabric, profile), leaves / own)
     hop = where(leaves > 0, link_fit(network, profile).hop, ring.hop)
     return replace(ring, bandwidth=1 / slowest, hop=hop, lanes=(), nics=None)
 

@@ -395,7 +395,8 @@ def spread(
         first, last = (0, pipeline - 1) if axis == "embedding" else pair
         size = minimum(pipeline, 2)
         if degrees.has_near_stages:
-            flows = _num_leaving(int(first), int(last), degrees, per_node)
+            ends, is_duplex = (int(first), int(last)), axis == "embedding"
+            flows = _num_leaving(ends, degrees, per_node, is_duplex=is_duplex)
             return Spread(size, flows > 0, max(flows, 1))
         return Spread(size, _is_apart(first, last, plane, per_node), plane)
     count, stride = degrees.placed(axis)
@@ -414,22 +415,26 @@ def _is_apart(first: Count, last: Count, plane: Count, per_node: int) -> Count:
     return maximum(begins, ends)
 
 
-def _num_leaving(first: int, last: int, degrees: Degrees, per_node: int) -> int:
-    """Most ranks of a node's first stage whose peers of the last are on another one.
+def _num_leaving(
+    pair: tuple[int, int], degrees: Degrees, per_node: int, *, is_duplex: bool
+) -> int:
+    """Most transfers between two stages that leave one node, or that enter one.
 
-    Replicas sit alike again after as many as a node has devices, at the latest.
+    The placement of replicas repeats after at most as many as a node has GPUs. Two
+    periods also cover a node that holds the end of one and the start of the next.
+
+    Args:
+        pair: pipeline ranks of sender and receiver.
+        degrees: ranks of each axis.
+        per_node: GPUs in a node [1].
+        is_duplex: whether both stages send, as in an all-reduce.
     """
-    replicas = range(min(int(degrees.data), per_node))
-    places = range(len(replicas) * int(degrees.tensor))
-    leaving = Counter(
-        sender
-        for sender, receiver in (
-            (
-                degrees.device(first, place) // per_node,
-                degrees.device(last, place) // per_node,
-            )
-            for place in places
-        )
-        if sender != receiver
-    )
-    return max(leaving.values(), default=0)
+    replicas = min(int(degrees.data), 2 * per_node)
+    sent: Counter[int] = Counter()
+    received = sent if is_duplex else Counter[int]()
+    for place in range(replicas * int(degrees.tensor)):
+        sender, receiver = (degrees.device(end, place) // per_node for end in pair)
+        if sender != receiver:
+            sent[sender] += 1
+            received[receiver] += 1
+    return max([*sent.values(), *received.values()], default=0)

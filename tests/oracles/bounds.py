@@ -10,7 +10,13 @@ from collections import Counter, defaultdict
 from itertools import product
 from typing import NamedTuple
 
-from tests.oracles.data_sheets import BYTES, CONVNETS, LINE_RATE_GBITS, PEAK_TFLOPS
+from tests.oracles.data_sheets import (
+    BYTES,
+    CONVNETS,
+    CPU_PEAK_TFLOPS,
+    LINE_RATE_GBITS,
+    PEAK_TFLOPS,
+)
 
 SYNCHRONOUS = ("all-reduce", "parameter-server")
 
@@ -68,10 +74,11 @@ def _transformer_size(model):
 def compute_seconds(plan, settings):
     """The step's FLOP over the peak of its GPUs."""
     precision = settings.training.precision
-    peaks = [PEAK_TFLOPS[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
+    sheets = PEAK_TFLOPS | CPU_PEAK_TFLOPS
+    peaks = [sheets[plan["cluster.device"]][precision]] * plan["cluster.nodes"]
     for straggler in plan.get("cluster.stragglers", ()):
         for node in straggler["nodes"]:
-            sheet = PEAK_TFLOPS[straggler.get("device", plan["cluster.device"])]
+            sheet = sheets[straggler.get("device", plan["cluster.device"])]
             peaks[node] = sheet[precision] / straggler.get("slowdown", 1)
     has_equal_shares = (
         settings.synchronization.scheme in SYNCHRONOUS
@@ -79,6 +86,9 @@ def compute_seconds(plan, settings):
     )
     total = min(peaks) * len(peaks) if has_equal_shares else sum(peaks)
     flop = model_size(plan).flop * plan["batch.global"]
+    flop *= plan.get("synchronization.support", 1)  # Hogwild's sparse samples
+    if settings.synchronization.scheme == "project-adam":
+        flop -= 2 * model_size(plan).dense * plan["batch.global"]  # on the servers
     return flop / (total * plan["cluster.devices_per_node"] * 1e12)
 
 
@@ -196,6 +206,8 @@ def _groups(ranks, key):
 
 def network_seconds(plan, settings):
     """The bytes that a step moves between nodes over the line rate."""
+    if settings.synchronization.scheme == "hogwild":
+        return 0.0  # threads of one machine
     traffic, ranks = Traffic(plan), _mesh(settings)
     is_synchronous = settings.synchronization.scheme in SYNCHRONOUS
     if "model.heads" in plan:
@@ -338,6 +350,12 @@ def _add_exchanges(traffic, ranks, plan, settings):
         # AD-PSGD exchanges as often as the links allow, however fast the steps are.
         if keys.exchange != "ad-psgd" and min(workers, nodes) > 1:
             traffic.total += min(workers, nodes) * weights
+    elif keys.scheme == "project-adam":
+        # Workers may push each layer's inputs and errors instead of its gradient.
+        widths = plan["model.widths"]
+        vectors = plan["batch.global"] * (sum(widths[:-1]) + sum(widths[1:]))
+        pushes = min(workers / keys.n_push, vectors / parameters)
+        _add_servers(traffic, plan, settings, pushes=pushes)
     elif keys.scheme in {"elastic-averaging", "asynchronous-diloco"}:
         _add_servers(traffic, plan, settings, pushes=workers / keys.period)
     else:

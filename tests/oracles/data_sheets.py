@@ -18,6 +18,12 @@ PEAK_TFLOPS = {
     "mi300x": _peaks(163.4, 653.7, 1307.4, 1307.4, 2614.9),
 }
 
+# Cores x base clock x fp32 FLOP per cycle (SSE: 8, AVX: 16).
+CPU_PEAK_TFLOPS = {
+    "xeon-x5670": _peaks(6 * 2.934 * 8e-3),
+    "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3),
+}
+
 # Line rate of one NIC in Gbit/s, each way.
 LINE_RATE_GBITS = {
     "ethernet-1": 1,

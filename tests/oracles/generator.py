@@ -12,12 +12,18 @@ it removes FLOP or bytes, teach `bounds.py` too.
 from random import Random
 
 from rehearsal import PlanError
-from tests.oracles.data_sheets import CONVNETS, LINE_RATE_GBITS, PEAK_TFLOPS
+from tests.oracles.data_sheets import (
+    CONVNETS,
+    CPU_PEAK_TFLOPS,
+    LINE_RATE_GBITS,
+    PEAK_TFLOPS,
+)
 from tests.oracles.product import validate
 
 SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
 FAST_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate > 25]
 COLLECTIVE_SHARE = 0.12
+CPU_SEEDS = 1_000_000  # from this seed on, plans are Hogwild or Project Adam on CPUs
 
 FEATURES = []
 
@@ -40,6 +46,8 @@ def feature(share, *, collectives=False):
 def generate(seed):
     """The plan of a seed, and the names of the features in it."""
     rng = Random(seed)
+    if seed >= CPU_SEEDS:
+        return _on_cpus(rng), []
     is_collective = rng.random() < COLLECTIVE_SHARE
     plan = _collective(rng) if is_collective else _training(rng)
     names = []
@@ -141,6 +149,45 @@ def _training(rng):
     if "bf16" not in PEAK_TFLOPS[plan["cluster.device"]]:
         plan["training.precision"] = "fp16"
     return plan
+
+
+def _on_cpus(rng):
+    """Hogwild on one machine, or Project Adam on several."""
+    device, sockets = rng.choice(list(CPU_PEAK_TFLOPS)), rng.choice([1, 2])
+    plan = {
+        "cluster.device": device,
+        "cluster.nodes": 1,
+        "cluster.devices_per_node": sockets,
+        "cluster.fabric": "qpi",
+        "model.family": "mlp",
+        "model.widths": [rng.choice([256, 4096]), *[1024] * rng.choice([0, 1, 2]), 10],
+        "training.precision": "fp32",
+        "training.optimizer": rng.choice(["sgd", "momentum"]),
+    }
+    if rng.random() < 0.5:
+        cores = rng.choice([1, 2, 4])
+        workers = sockets * cores
+        plan |= {"synchronization.scheme": "hogwild", "cluster.cores": cores}
+        options = {"writes": ["in-turn", "locked"], "support": [0.01, 0.3]}
+    else:
+        nodes, servers = rng.choice([2, 3, 4]), rng.choice([1, 2, 3])
+        workers = sockets * nodes
+        plan |= {
+            "cluster.nodes": nodes,
+            "cluster.network.link": rng.choice(SLOW_LINKS),
+            "cluster.network.adapters_per_node": 1,
+            "synchronization.scheme": "project-adam",
+            "synchronization.workers": nodes,
+            "synchronization.servers": servers,
+            "synchronization.copies": rng.randint(1, servers),
+            "synchronization.dedicated_servers": True,
+            "synchronization.server_device": device,
+        }
+        options = {"n_push": [2, 8], "threads": [True]}
+        workers *= 24  # a multiple of the cores of either CPU
+    micro = rng.choice([1, 8, 64])
+    plan |= {"batch.micro": micro, "batch.global": micro * workers * rng.choice([1, 2])}
+    return plan | _some(rng, "synchronization", 0.5, **options)
 
 
 def _model(rng, lengths):

@@ -69,7 +69,7 @@ def _command(verb, plan, *options):
             main([verb, str(path), *options])
         except SystemExit as end:
             code = end.code
-    if code == 130:
+    if code in {130, 143}:  # SIGINT and SIGTERM
         raise KeyboardInterrupt
     if code:
         raise (RefusedError if code == 2 else RuntimeError)(err.getvalue())

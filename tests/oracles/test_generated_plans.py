@@ -9,12 +9,12 @@ import pytest
 
 from tests.oracles import bounds
 from tests.oracles.__main__ import check, failure_text, main
-from tests.oracles.generator import FEATURES, generate
+from tests.oracles.generator import CPU_SEEDS, FEATURES, generate
 from tests.oracles.laws import Case, violations
 from tests.oracles.product import is_collective
 
 SEEDS, CHUNK = 400, 50
-FAILED_ONCE = [979, 6955, 7614, 13440, 13499, 13609, 13652]
+FAILED_ONCE = [979, 6955, 7614, 7830, 13440, 13499, 13609, 13652, 14429]
 PUBLIC = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
@@ -48,6 +48,14 @@ def test_generated_plans_obey_the_laws(first):
 def test_plans_that_once_failed_obey_the_laws(seed):
     record = check(seed)
     assert not record["violations"], failure_text(record)
+
+
+def test_hogwild_and_project_adam_obey_the_laws():
+    seeds = range(CPU_SEEDS, CPU_SEEDS + 12)
+    schemes = {generate(seed)[0]["synchronization.scheme"] for seed in seeds}
+    assert schemes == {"hogwild", "project-adam"}
+    failed = [failure_text(each) for each in map(check, seeds) if each["violations"]]
+    assert not failed, "\n".join(failed)
 
 
 def test_about_half_of_the_training_plans_are_communication_bound():
