@@ -78,6 +78,20 @@ def test_trees_and_chains_take_as_long_on_a_star(shape, size, asked):
     assert star == pytest.approx(switch, rel=0.005)
 
 
+def test_a_straggler_does_not_stretch_the_wait_for_other_stages_messages():
+    plan = training(
+        cluster("ethernet-1", 1, per_node=1),
+        parallelism={"pipeline": 2},
+        synchronization={"overlap": False},
+    )
+    even = simulate(plan)
+    slow = simulate(
+        plan.replace({"cluster.stragglers": [{"nodes": [1], "slowdown": 2}]})
+    )
+    all_kernels = 2 * (even.breakdown.compute_s + even.breakdown.host_s)
+    assert 0 < slow.step_time_s - even.step_time_s <= all_kernels * (1 + 1e-6)
+
+
 def test_adjacent_context_ranks_share_their_nic_on_the_switch_too():
     """With TP = 2, GPUs 2 and 3 send to the next node, both through NIC 1."""
     plan = Plan.from_mapping(

@@ -17,9 +17,17 @@ from rehearsal.topologies.units import Ratio, Seconds
 
 
 def own_time(step: Prediction) -> Seconds:
-    """Part of a step that is not messages [s]."""
-    parts = step.breakdown
-    return parts.total - parts.exposed_communication_s
+    """Part of a step that is not messages [s].
+
+    A pipeline stage idles for the other stages' kernels at most as long as these run.
+    Any further idle time is spent waiting for their messages.
+    """
+    parts, stages = step.breakdown, step.plan.parallelism.pipeline
+    own = parts.total - parts.exposed_communication_s
+    if stages == 1:
+        return own
+    idle = parts.bubble_s + parts.synchronization_s
+    return own - max(idle - (stages - 1) * (parts.compute_s + parts.host_s), 0.0)
 
 
 def step_times(
