@@ -8,6 +8,7 @@ checkout is first on the path, as with `make test-export MEGATRON_LM=DIRECTORY`.
 from importlib.util import find_spec
 
 import pytest
+from transformers import AutoConfig
 
 from rehearsal import export_plan
 from tests.exporting import validators
@@ -67,5 +68,15 @@ def test_random_supported_layouts(library, check, tmp_path):
 )
 def test_rare_megatron_options(tables, tmp_path):
     plan = plan_of("nemo", **tables)
+
+    validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
+
+
+@needs_checkout
+@pytest.mark.parametrize("kind", ["mistral", "qwen2", "qwen3", "qwen2_moe", "glm4_moe"])
+def test_hugging_face_models_in_megatron(kind, tmp_path):
+    path = tmp_path / "config.json"
+    AutoConfig.for_model(kind).to_json_file(path, use_diff=False)
+    plan = plan_of("nemo", {"file": str(path), "sequence_length": 8192})
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)

@@ -202,6 +202,26 @@ def test_what_cannot_be_expressed_is_an_error_that_names_the_key(to, tables, key
     assert [fault.key for fault in raised.value.faults] == [key]
 
 
+def test_megatron_export_refuses_an_architecture_that_it_would_change(tmp_path):
+    path = tmp_path / "config.json"
+    config = {
+        "model_type": "gemma2",
+        "num_hidden_layers": 4,
+        "hidden_size": 256,
+        "intermediate_size": 512,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 4,
+        "head_dim": 64,
+        "vocab_size": 1024,
+        "sliding_window": 128,
+    }
+    path.write_text(json.dumps(config))
+    plan = plan_of("nemo", {"file": str(path), "sequence_length": 1024})
+
+    with pytest.raises(PlanError, match=r"model.file: .*alternating attention windows"):
+        export_plan(plan)
+
+
 @pytest.mark.parametrize("library", ["nemo", "torchtitan", "deepspeed", "hf-fsdp"])
 def test_a_dump_with_all_its_defaults_exports_the_same(library, tmp_path):
     plan, path = plan_of(library), tmp_path / "plan.toml"

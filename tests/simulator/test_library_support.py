@@ -77,6 +77,8 @@ def test_a_plan_without_a_library_is_unrestricted():
         ("torchtitan", {"zero": 0, "tensor": 2}, ["zero"]),
         ("torchtitan", {"tensor": 2, "async_tensor": True}, ["async_tensor"]),
         ("torchtitan-compiled", {"tensor": 2, "async_tensor": True}, []),
+        ("torchtitan", {"tensor": 2, "sequence": False}, ["sequence"]),
+        ("torchtitan-2026-08", {"tensor": 2, "sequence": False}, []),
         ("fms-fsdp", {"shard": 16}, ["shard"]),
     ],
 )

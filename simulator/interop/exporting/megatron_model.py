@@ -26,6 +26,16 @@ _EXPERT_FIELDS = {
     *("experts", "top_k", "expert_feed_forward", "shared_experts", "dense_layers"),
     *("capacity_factor", "shared_width", "has_shared_gate"),
 }
+_FEATURE_NAMES = {
+    "kinds": "different layer types",
+    "windowed": "alternating attention windows",
+    "norms": "placement of norms",
+    "has_wide_norms": "QK norms across heads",
+    "has_sinks": "attention sinks",
+    "has_bias": "expert biases",
+    "recurrence": "state-space layers",
+    "half": "layers without attention or MLP",
+}
 
 
 def flag(key: str, *values: object) -> str:
@@ -72,8 +82,9 @@ def _other_features(shape: TransformerShape) -> list[str]:
     ]
     if traits.projection_bias != traits.feed_forward_bias:
         names.append("mixed biases")
-    words = {"kinds": "different layer types", "windowed": "alternating windows"}
-    return [words.get(n, n.removeprefix("has_").replace("_", " ")) for n in names]
+    return [
+        _FEATURE_NAMES.get(n, n.removeprefix("has_").replace("_", " ")) for n in names
+    ]
 
 
 def _attention(shape: TransformerShape) -> Iterator[str]:

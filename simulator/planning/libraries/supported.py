@@ -208,12 +208,6 @@ _TORCHTITAN_CONFLICTS = (
         ),
     ),
     Conflict(
-        "sequence",
-        "tensor parallelism without sequence parallelism",
-        "set sequence = true",
-        lambda job: job.parallelism.tensor > 1 and not job.parallelism.sequence,
-    ),
-    Conflict(
         "context",
         "a sequence length that is not a multiple of 2 x tensor x context",
         "lower tensor or context",
@@ -231,6 +225,14 @@ _TORCHTITAN_CONFLICTS = (
             job.parallelism.schedule == "1f1b"
             and _micro_batches(job) < job.parallelism.pipeline
         ),
+    ),
+)
+_TORCHTITAN_0_2_CONFLICTS = (
+    Conflict(
+        "sequence",
+        "tensor parallelism without sequence parallelism",
+        "set sequence = true",
+        lambda job: job.parallelism.tensor > 1 and not job.parallelism.sequence,
     ),
     Conflict(
         "expert_neighbours",
@@ -270,12 +272,31 @@ TORCHTITAN = Support(
     schedules=("1f1b", "gpipe", "interleaved", "zb-v"),
     recompute=("none", "operators", "full"),
     allows_overrides=lambda mesh: checkpoint_interval(mesh) is not None,
-    conflicts=_TORCHTITAN_CONFLICTS,
+    conflicts=(*_TORCHTITAN_CONFLICTS, *_TORCHTITAN_0_2_CONFLICTS),
 )
 TORCHTITAN_COMPILED = replace(
     TORCHTITAN,
     features=(*TORCHTITAN.features, "async_tensor"),
     recompute=("none", "operators", "compiled-operators", "full"),
+)
+TORCHTITAN_2026_08 = replace(
+    TORCHTITAN,
+    version="torchtitan (b5bcd76c)",
+    source="torchtitan/: config/configs.py, distributed/activation_checkpoint.py,"
+    " models/common/decoder.py",
+    allows_overrides=lambda _: False,
+    conflicts=(
+        *_TORCHTITAN_CONFLICTS,
+        Conflict(
+            "expert_tensor",
+            "sharding experts over both expert and tensor ranks",
+            "set expert_tensor = 1",
+            lambda job: (
+                min(job.parallelism.expert, job.parallelism.tensor) > 1
+                and not job.parallelism.has_whole_experts
+            ),
+        ),
+    ),
 )
 
 DDP = Support(
