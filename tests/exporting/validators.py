@@ -42,6 +42,9 @@ def check_megatron_core(plan, script, folder):
     """`TransformerConfig`, from the options that are named after its fields."""
     import torch
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
+    from megatron.core.transformer.pipeline_parallel_layer_layout import (
+        PipelineParallelLayerLayout,
+    )
 
     _, words = _program_arguments(script, folder, "pretrain_gpt.py")
     renamed = {
@@ -58,7 +61,8 @@ def check_megatron_core(plan, script, folder):
     names = {field.name for field in dataclasses.fields(kind)} - {"attention_backend"}
     values = {name: given[name] for name in names & given.keys()}
     if layout := values.get("pipeline_model_parallel_layout"):
-        chunks = (layout.count("|") + 1) // values["pipeline_model_parallel_size"]
+        stages = PipelineParallelLayerLayout.get_num_stages_from_str(layout)
+        chunks = stages // values["pipeline_model_parallel_size"]
         values["virtual_pipeline_model_parallel_size"] = chunks if chunks > 1 else None
     has_bias = "disable_bias_linear" not in given
     config = kind(**values, add_bias_linear=has_bias, pipeline_dtype=torch.bfloat16)
