@@ -24,7 +24,7 @@ from statistics import mean
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.calibration.score_files.records import Row, ScoreFile
 from rehearsal.calibration.scoring.score import row_plan
-from rehearsal.simulator.analyses.search.split import KEYS
+from rehearsal.simulator.analyses.search.layout import KEYS
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.plan import Plan

@@ -10,7 +10,7 @@ import pytest
 
 from rehearsal import Plan, compare, search
 from rehearsal import simulate as predict
-from rehearsal.simulator.analyses.search.split import KEYS
+from rehearsal.simulator.analyses.search.layout import KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.budget import run_cost
 from rehearsal.simulator.prediction.budget.cost import sampled_run
@@ -315,7 +315,7 @@ def test_comparing_and_searching_know_what_a_run_costs():
     assert cheapest.ranked
     money = [run_cost(p.plan, p.measures.step_time_s).money for p in cheapest.ranked]
     assert money == sorted(money)
-    assert "Its whole run takes" in cheapest.answer
+    assert "The whole run takes" in cheapest.answer
     assert cheapest.to_json()["cost"]["money"] == money[0]
 
 
@@ -350,16 +350,16 @@ def test_a_search_keeps_the_limits_of_a_run():
     assert found.to_json()["within"]["money"] == enough["money"]
     none = search(base, keep=keep, within={"money": cost.money / 2})
     assert none.best is None
-    assert f"The nearest takes {format_duration(cost.time_s)}" in none.answer
+    assert f"The closest takes {format_duration(cost.time_s)}" in none.answer
 
 
 @pytest.mark.parametrize(
     ("within", "said"),
     [
         ({"time": 3}, "allowed: days, money, energy"),
-        ({"money": "5 B"}, "write such as 250000"),
-        ({"days": 0}, "write such as 30"),
-        ({"energy": 5}, "write such as 500 MWh"),
+        ({"money": "5 B"}, "such as 250000"),
+        ({"days": 0}, "such as 30"),
+        ({"energy": 5}, "such as 500 MWh"),
     ],
 )
 def test_limits_that_are_none(within, said):

@@ -1,4 +1,4 @@
-"""Which split of a plan is best: all of them tried, the best predicted exactly."""
+"""Search for the best parallel layout of a job; see `searching.py`."""
 
 from rehearsal.simulator.analyses.search.findings import Search
 from rehearsal.simulator.analyses.search.machines import Machines, search_machines

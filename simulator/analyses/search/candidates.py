@@ -1,144 +1,173 @@
-"""What there is to predict on some nodes, and what comes next."""
+"""Layouts in the order of their estimated step time, generated on demand.
+
+A large job has millions of layouts, so they are not listed. A priority queue holds
+partial layouts under a lower bound on their step time, and completes one when it comes
+to the front. Pricing a layer is the expensive part: layer layouts are reached by a
+walk from several seeds, which goes on wherever a result is within reach of the front.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
+from heapq import heappop, heappush
+from itertools import count
+from math import inf
+from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
+from rehearsal.simulator.analyses.search.estimates import Estimate, Estimator
+from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.space import LayerLayout, Space
+from rehearsal.simulator.analyses.search.stages import partitions
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-from rehearsal.simulator.analyses.search.estimates import ZERO_STAGES, estimates
-from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.analyses.search.split import Split, split_of
-from rehearsal.simulator.analyses.search.ways import Ways, all_ways, way_at
-from rehearsal.simulator.planning.building import stores_scores
-from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.value_types import ORDERS
-from rehearsal.topologies.units import Ratio, Seconds
+Candidate = tuple[Layout, Estimate]
 
-_MEMORY_SLACK = 0.97  # estimates of memory may be high by as much
-_DOUBT: Ratio = 0.02  # at least, of any estimate of a time
+MEMORY_ERROR: Ratio = 1.03
+"""Factor by which a memory estimate may be too high."""
+_REACH: Ratio = 1.07  # a layout this much slower may still have a faster neighbour
+_ORDINARY = frozenset({"1f1b", "interleaved"})
+_MAX_PRICED = 600  # layer layouts; the most promising ones are reached first
+_MAX_WALK = 60  # layer layouts to price beyond the seeds while none has fitted
 
 
 class Candidates:
-    """Splits on some nodes, handed out the most promising first.
-
-    Each has the stage of ZeRO that is fastest among those with which it may fit, and
-    comes again with another one if it does not. What the closed forms leave out is
-    learnt on the way: a prediction corrects the estimates of all splits that divide
-    tensors, tokens, experts and parameters alike.
+    """The layouts of a space whose estimated memory is within a limit.
 
     Args:
-        request: what is searched for.
-        nodes: of the cluster [1].
-        left_out: where kinds of plans that cannot be are counted.
-
-    Fields:
-        doubt: by how much estimates may be wrong, as predictions have shown [1].
+        space: of the layouts.
+        memory: the limit per GPU [B].
+        pruned: counts the layouts that exceed it.
     """
 
-    def __init__(self, request: Request, nodes: int, left_out: Counter[str]) -> None:
-        self._plan, self._nodes = request.plan, nodes
-        self._ways = ways = all_ways(request, nodes)
-        own = split_of(request.plan)
-        is_kept = "recompute" in request.kept
-        self._kinds = [own.recompute] if is_kept else recomputations(request.plan)
-        self._schedule = own.schedule if "schedule" in request.kept else "1f1b"
-        # It costs as much as whole tokens on every tensor rank, and needs less memory.
-        may_divide = stores_scores(request.plan.build_model())
-        is_given = "sequence" in request.kept or not may_divide
-        self._sequence = own.sequence if is_given else True
-        self._balance = own.balance if "balance" in request.kept else "layers"
-        self._order = own.order if "order" in request.kept else ORDERS[0]
-        found = estimates(self._plan, nodes, ways, self._kinds, sequence=self._sequence)
-        self.has_times, self._time = found.is_time, found.time
-        self._fits = _MEMORY_SLACK * found.memory <= request.memory
-        if "zero" in request.kept:
-            self._fits[[zero for zero in ZERO_STAGES if zero != own.zero]] = False
-        self._is_open: NDArray[np.bool_] = np.any(self._fits, axis=0)
-        self.count = len(self._is_open)
-        self._zero = self._fastest(slice(None))
-        if too_large := int(self.count - self._is_open.sum()):
-            left_out["need more memory than they may use"] += too_large
-        self._group = _groups(ways, len(self._kinds))
-        self._correction = np.ones((2, self._group.max(initial=0) + 1))
-        self._is_corrected = False
-        self.doubt = _DOUBT
+    def __init__(self, space: Space, memory: Bytes, pruned: Counter[str]) -> None:
+        self._space, self._memory, self._pruned = space, MEMORY_ERROR * memory, pruned
+        self.estimator = Estimator(space)
+        self._queue: list[tuple[Seconds, int, Callable[[Any], None] | None, Any]] = []
+        self._order = count()
+        self._priced: set[LayerLayout] = set()
+        self._walked: dict[LayerLayout, Seconds] = {}
+        for seed in space.seeds():
+            self._price(seed)
+        self._max_priced = len(self._priced) + _MAX_WALK
 
     @property
-    def num_open(self) -> int:
-        """Splits that nobody has predicted yet [1]."""
-        return int(self._is_open.sum())
+    def bound(self) -> Seconds:
+        """The lowest estimate that `advance` can still return [s]."""
+        return self._queue[0][0] if self._queue else inf
 
-    def next(self) -> tuple[int, Seconds] | None:
-        """Position and estimate of the most promising split; None if there is none."""
-        if not self.num_open:
-            return None
-        every = np.arange(self.count)
-        correction = self._correction[(self._zero == 3).astype(int), self._group]
-        expected = self._time[self._zero, every] * correction
-        index = int(np.argmin(np.where(self._is_open, expected, np.inf)))
-        self._is_open[index] = False
-        return index, float(expected[index])
+    @property
+    def num_waiting(self) -> int:
+        """Complete layouts that were estimated and not yet returned [1]."""
+        return sum(action is None for _, _, action, _ in self._queue)
 
-    def learn(self, index: int, time: Seconds) -> None:
-        """Correct the estimates of splits like this one by its predicted time."""
-        if self.has_times:
-            zero = self._zero[index]
-            place = int(zero == 3), self._group[index]
-            correction = time / self._time[zero, index]
-            if self._is_corrected:
-                error = abs(correction / self._correction[place] - 1)
-                self.doubt = max(self.doubt, 2 * float(error))
-                self._correction[place] = correction
-            else:  # what is left out may well be left out of all
-                self._correction[:] = correction
-            self._is_corrected = True
+    def advance(self) -> Candidate | None:
+        """Take one step; return the next layout if that step reached one."""
+        _, _, action, item = heappop(self._queue)
+        if action is None:
+            candidate: Candidate = item
+            return candidate
+        action(item)
+        return None
 
-    def put_back(self, index: int) -> None:
-        """Let a split come again that was not predicted."""
-        self._is_open[index] = True
+    def stop_walking(self) -> None:
+        """Price no further layer layouts."""
+        self._max_priced = 0
 
-    def divide_otherwise(self, index: int) -> bool:
-        """Let a split that did not fit come again; false if there is no other stage."""
-        self._fits[: self._zero[index] + 1, index] = False
-        self._is_open[index] = bool(self._fits[:, index].any())
-        self._zero[index] = self._fastest(index)
-        return bool(self._is_open[index])
+    def _push(
+        self, time: Seconds, action: Callable[[Any], None] | None, item: Any
+    ) -> None:
+        heappush(self._queue, (time, next(self._order), action, item))
 
-    def _fastest(self, index: int | slice) -> NDArray[np.int64]:
-        """Stages of ZeRO that are fastest where they fit."""
-        time = np.where(self._fits[:, index], self._time[:, index], np.inf)
-        found: NDArray[np.int64] = np.argmin(time, axis=0)
-        return found
+    def _price(self, layer: LayerLayout) -> None:
+        if layer in self._priced:
+            return
+        self._priced.add(layer)
+        for layout in self._space.pipelines(layer):
+            time = self.estimator.bounds(self._space.most_interleaved(layout)).time
+            if layout.pipeline > 1:
+                rest = (layout._replace(schedule=name) for name in ("dualpipe", "zb-v"))
+                allowed = (x for x in rest if self._space.supports(x, ("schedule",)))
+                time = min([time, *(self.estimator.bounds(x).time for x in allowed)])
+            self._push(time / _REACH, self._add_schedules, layout)
 
-    def split(self, index: int) -> Split:
-        """The split at a position."""
-        kind, position = divmod(index, len(self._ways))
-        way = way_at(self._ways, position)
-        return Split(
-            **way,
-            nodes=self._nodes,
-            schedule="interleaved" if way["chunks"] > 1 else self._schedule,
-            recompute=self._kinds[kind],
-            zero=int(self._zero[index]),
-            sequence=self._sequence and way["tensor"] > 1,
-            balance=self._balance if way["pipeline"] > 1 else "layers",
-            order=self._order,
+    def _add_schedules(self, layout: Layout) -> None:
+        """Queue each schedule of a layout, under a bound that includes the sharding."""
+        estimator, passes = self.estimator, self.estimator.ideal(layout)
+        shardings = [
+            layout._replace(zero=zero, shard=shard)
+            for zero, shard in self._space.shardings(layout)
+        ]
+        memories = [estimator.memory(each, passes) for each in shardings]
+        least = min(memories, default=inf)
+        if least > self._memory:
+            self._pruned["out of memory"] += len(shardings)
+            self._walk_over(passes.time, least, layout)
+            return
+        overhead = -passes.time + min(
+            estimator.step_time(variant, passes)
+            for each, memory in zip(shardings, memories, strict=True)
+            if memory <= self._memory
+            for variant in {each, self._space.most_interleaved(each)}
         )
+        room = self._memory - least + passes.ranks[0].other
+        bounds = {x: estimator.bounds(x) for x in self._space.schedules(layout)}
+        fitting = [x for x in bounds if bounds[x].memory <= room]
+        # One ordinary schedule is completed early, to decide whether the walk goes on.
+        ordinary = [x for x in fitting if x.schedule in _ORDINARY and x.chunks <= 4]
+        scout = ordinary[-1:] or fitting[:1]
+        for each in fitting:
+            time = bounds[each].time + overhead
+            self._push(time / (_REACH if each in scout else 1), self._complete, each)
 
+    def _complete(self, layout: Layout) -> None:
+        """Queue a layout with each assignment of stages and each sharding."""
+        for staged in self.with_stages(layout):
+            passes = self.estimator.pipeline(staged)
+            if passes is None:
+                continue
+            least = inf
+            for zero, shard in self._space.shardings(layout):
+                each = staged._replace(zero=zero, shard=shard)
+                memory = self.estimator.memory(each, passes)
+                least = min(least, memory)
+                if memory > self._memory:
+                    self._pruned["out of memory"] += 1
+                    continue
+                time = self.estimator.step_time(each, passes)
+                self._push(time, None, (each, Estimate(time, memory)))
+                self._walk_at(time, layout)
+                self._max_priced = self._max_priced and _MAX_PRICED
+            if least > self._memory:
+                self._walk_over(passes.time, least, layout)
 
-def _groups(ways: Ways, repeats: int) -> NDArray[np.intp]:
-    """Number of each split's group; splits of a group are divided alike."""
-    alike = np.stack([ways.tensor, ways.context, ways.expert])
-    table = np.tile(alike, repeats)
-    return np.unique(table, axis=1, return_inverse=True)[1].ravel()
+    def with_stages(self, layout: Layout) -> list[Layout]:
+        """`layout` with each allowed assignment of blocks to stages."""
+        options = [*partitions(layout, self.estimator.costs(layout))]
+        if not all(map(self._space.keeps_stages, options)):
+            options.append(self._space.with_own_stages(layout))
+        return [
+            each
+            for each in dict.fromkeys(options)
+            if self._space.keeps_stages(each)
+            and (
+                each.pipeline == 1 or self._space.supports(each, ("stages", "balance"))
+            )
+        ]
 
+    def _walk_over(self, time: Seconds, memory: Bytes, layout: Layout) -> None:
+        """The same as `_walk_at` for a layout that is out of memory, with a penalty."""
+        self._walk_at(time * _REACH * (memory / self._memory) ** 2, layout)
 
-def recomputations(plan: Plan) -> list[str]:
-    """Kinds of recomputation that a model allows, the plan's own among them."""
-    usual = ["none", "selective", "full"]
-    if not stores_scores(plan.build_model()):
-        usual.remove("selective")
-    own = plan.parallelism.recompute
-    return usual if own in usual else [*usual, own]
+    def _walk_at(self, time: Seconds, layout: Layout) -> None:
+        """Visit the neighbours of a layout once `time` is within reach of the front."""
+        layer = LayerLayout.of(layout)
+        if time < self._walked.get(layer, inf):
+            self._walked[layer] = time
+            self._push(time / _REACH, self._walk, layer)
+
+    def _walk(self, layer: LayerLayout) -> None:
+        if self._walked[layer] and len(self._priced) < self._max_priced:
+            self._walked[layer] = 0.0
+            for neighbour in self._space.neighbours(layer):
+                self._price(neighbour)

@@ -1,107 +1,212 @@
-"""In which order to predict plans: closed forms for all, right for most.
+"""Quick estimates of step time and memory, which decide the order of predictions.
 
-The batch engine prices every split under every stage of ZeRO. What of a plan it does
-not cover is left out: graphs count as switches, whole experts as divided ones, and
-options of ZeRO-3 as usual. These figures are never shown.
+Layers and collectives are priced by the engines' cost models; closed forms combine
+them. Whatever these do not cover (shared links, slow nodes, a relaxed scheme's
+exchanges) is taken to be free, so an estimate errs on the low side and excludes no
+layout. Estimates are never shown to the user.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
-import numpy as np
-from numpy.typing import NDArray
-
-from rehearsal.simulator.analyses.search.ways import COLUMNS, Ways
+from rehearsal.simulator.analyses.search.layer_costs import (
+    Cost,
+    KnownRows,
+    LayerCosts,
+    layer_costs,
+)
+from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.pipeline_estimate import (
+    PAIR_OVERLAP,
+    Execution,
+    PipelineEstimate,
+    RankLoad,
+    pipeline_estimate,
+)
+from rehearsal.simulator.analyses.search.sharding_estimate import ShardingEstimate
+from rehearsal.simulator.analyses.search.space import LayerLayout, Space
+from rehearsal.simulator.analyses.search.stages import stage_sizes
+from rehearsal.simulator.lowering.stage_work import sends_parts
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.rules.tokens import num_experts
-from rehearsal.simulator.prediction.batch import step_time
-from rehearsal.simulator.prediction.batch.context import Context
-from rehearsal.simulator.prediction.batch.memory import peak_memory
-from rehearsal.simulator.prediction.batch.splits import Splits
+from rehearsal.simulator.prediction.step.job import (
+    make_pricer,
+    plan_lateness,
+    plan_profile,
+)
+from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
+from rehearsal.simulator.primitives.workload import Message
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
-_Numbers = NDArray[np.float64]
-ZERO_STAGES = (0, 1, 2, 3)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Estimates:
-    """What the order of predictions goes by, one entry a way and recomputation.
-
-    Fields:
-        time: of a step, a row for each stage of ZeRO; in other units where no closed
-            form knows the model [s].
-        memory: needed, rows as of `time` [B].
-        is_time: whether there was a closed form.
-    """
-
-    time: _Numbers
-    memory: _Numbers
-    is_time: bool = True
+_LEAST_FILL: Ratio = 0.9  # of the bubble of equal stages
+_LEAST_SHARE: Ratio = 0.7  # of the activations of equal stages
 
 
-def estimates(
-    plan: Plan, nodes: int, ways: Ways, recompute: list[str], *, sequence: bool
-) -> Estimates:
-    """Estimates of `plan` in all `ways` on some nodes.
+class Estimate(NamedTuple):
+    """Step time [s] and peak memory per GPU [B]."""
 
-    Args:
-        plan: where all other values come from.
-        nodes: of the cluster [1].
-        ways: to split it.
-        recompute: names of what is computed again; all ways under the first come first.
-        sequence: whether tensor ranks divide tokens.
-    """
-    covered = _covered(plan, nodes, sequence=sequence)
-    columns: dict[str, object] = {
-        name: np.tile(getattr(ways, name), len(recompute)) for name in COLUMNS
-    }
-    columns["recompute"] = np.repeat(recompute, len(ways))
-    shape = len(ZERO_STAGES), len(ways) * len(recompute)
-    time, memory = np.empty(shape), np.empty(shape)
-    experts = num_experts(plan.build_model())
-    for places, group in Splits.of(columns).groups(experts):
-        try:
-            context = Context.of(covered, group, None)
-        except ValueError:  # blocks are unlike
-            return _ideal(plan, ways, len(recompute))
-        for zero in ZERO_STAGES:
-            # One GPU has nothing to shard, at any stage.
-            own = context.dividing(zero if covered.parallelism.replicas > 1 else 0)
-            time[zero, places] = step_time(own)
-            memory[zero, places] = peak_memory(own)
-    return Estimates(time, memory)
+    time: Seconds
+    memory: Bytes
 
 
-def _covered(plan: Plan, nodes: int, *, sequence: bool) -> Plan:
-    """The plan without what the closed forms cannot price.
+class Estimator:
+    """Estimates the layouts of one space, and caches what they have in common."""
 
-    It is no plan that could run: a batch has the mesh that it is given.
-    """
-    devices = nodes * plan.cluster.devices_per_node
-    own, usual = plan.parallelism, type(plan.parallelism)(data=devices)
-    kept = (
-        *("overlap_tensor", "scatter_sends", "reduce_each", "recompute_divided"),
-        *("context_method", "context_balanced", "expert_imbalance"),
-    )
-    mesh = usual.model_copy(
-        update={"sequence": sequence, **{name: getattr(own, name) for name in kept}}
-    )
-    network = plan.cluster.network
-    if network is not None:
-        network = network.model_copy(update={"topology": "switch"})
-    cluster = plan.cluster.model_copy(update={"nodes": nodes, "network": network})
-    sums = plan.synchronization.model_copy(
-        update={"scheme": "all-reduce", "algorithm": "auto", "compression": None}
-    )
-    update = {"parallelism": mesh, "cluster": cluster, "synchronization": sums}
-    return plan.model_copy(update=update)
+    def __init__(self, space: Space) -> None:
+        self._space = space
+        self._pricers: dict[str | None, Pricer] = {}
+        self._mesh_pricers: dict[tuple[object, ...], Pricer] = {}
+        self._costs: dict[tuple[object, ...], LayerCosts] = {}
+        self._shardings: dict[tuple[object, ...], ShardingEstimate] = {}
+        self._rows: KnownRows = {}
+        self._lateness: dict[int, Ratio] = {}
+        self._sends: dict[tuple[object, ...], Seconds] = {}
+
+    def __call__(self, layout: Layout) -> Estimate | None:
+        """Estimate one layout; None if its stages do not suit the model."""
+        passes = self.pipeline(layout)
+        if passes is None:
+            return None
+        return Estimate(self.step_time(layout, passes), self.memory(layout, passes))
+
+    def costs(self, layout: Layout) -> LayerCosts:
+        """The costs of each layer."""
+        key = (LayerLayout.of(layout), layout.pipeline > 1)
+        if key not in self._costs:
+            self._costs[key] = self._new_costs(layout)
+        return self._costs[key]
+
+    def _new_costs(self, layout: Layout) -> LayerCosts:
+        # Some libraries use other kernels in a pipeline; the others share the costs.
+        usual = layout._replace(
+            schedule="1f1b", chunks=1, zero=0, shard=None, stages=None
+        )
+        template = self._space.template(usual)
+        key = (LayerLayout.of(layout), template.model.kernels, template.cluster.profile)
+        if key not in self._costs:
+            plan = self._space.sketch(usual)
+            self._costs[key] = layer_costs(plan, self._pricer(plan), self._rows)
+        return self._costs[key]
+
+    def bounds(self, layout: Layout) -> Estimate:
+        """Optimistic values from the passes alone, for any stages and sharding."""
+        costs, count = self.costs(layout), self._space.microbatches(layout)
+        total, ranks = costs.total, layout.pipeline
+        work = total[Cost.FORWARD] + total[Cost.BACKWARD]
+        if self._space.template(layout).parallelism.passes_overlap:
+            work -= PAIR_OVERLAP * min(total[Cost.COMPUTE], work - total[Cost.COMPUTE])
+        exposed = work
+        if SCHEDULES[layout.schedule].has_parts:
+            exposed = total[Cost.FORWARD] / 2
+
+        fill = exposed * (ranks - 1) / layout.num_stages * _LEAST_FILL
+        in_flight = count if layout.schedule == "gpipe" else min(count, ranks)
+        kept = costs.sums[costs.last, Cost.SAVED] * in_flight
+        if SCHEDULES[layout.schedule].has_parts:
+            kept = max(kept, total[Cost.DEFERRED] * min(count, ranks / 2))
+        share = _LEAST_SHARE if ranks > 1 else 1.0
+        return Estimate(float(count * work / ranks + fill), float(share * kept / ranks))
+
+    def ideal(self, layout: Layout) -> PipelineEstimate:
+        """The passes of a layout if all its stages were equal, within `bounds`."""
+        mean = (self.costs(layout).total / layout.pipeline).tolist()
+        time, memory = self.bounds(layout)
+        rank = RankLoad(memory, mean[Cost.PARAMETERS], mean[Cost.EXPERTS])
+        count = self._space.microbatches(layout)
+        return PipelineEstimate(
+            time, 0.0, count, mean[Cost.FORWARD], mean[Cost.BACKWARD], (rank,)
+        )
+
+    def pipeline(self, layout: Layout) -> PipelineEstimate | None:
+        """The passes of a layout; None if its stages do not suit the model."""
+        costs = self.costs(layout)
+        sizes = stage_sizes(layout, costs)
+        if sizes is None:
+            return None
+        stages, boundaries = costs.stages(sizes)
+        template, count = self._space.template(layout), self._space.microbatches(layout)
+        if count not in self._lateness:
+            plan = self._space.sketch(layout)
+            self._lateness[count] = plan_lateness(
+                plan, self._pricer(plan).profile, count
+            )
+        send = 0.0
+        if layout.pipeline > 1:
+            parts = layout.tensor if sends_parts(template) else 1
+            send = self._send(layout, round(boundaries.mean() / parts))
+        mesh = template.parallelism
+        slowdown = self._pricer(template).profile.overlap_slowdown
+        run = Execution(
+            count,
+            self._lateness[count],
+            send,
+            slowdown / (1 + slowdown),
+            not mesh.sends_overlap,
+            mesh.passes_overlap,
+        )
+        return pipeline_estimate(layout, costs, stages, run)
+
+    def memory(self, layout: Layout, passes: PipelineEstimate) -> Bytes:
+        """Peak memory per GPU, with the allocator's and the context's share [B]."""
+        profile = self._pricer(self._space.template(layout)).profile
+        tensors = self._sharding(layout).memory(layout, passes)
+        return (1 + profile.allocator_share) * tensors + profile.device_overhead
+
+    def step_time(self, layout: Layout, passes: PipelineEstimate) -> Seconds:
+        """Time of the whole step [s]."""
+        return self._sharding(layout).step_time(layout, passes)
+
+    def _send(self, layout: Layout, size: Bytes) -> Seconds:
+        """Mean time of a transfer between stages, within and across nodes [s]."""
+        plain = layout._replace(expert=1, expert_tensor=None, zero=0, shard=None)
+        key = (*_mesh(plain), size)
+        if key not in self._sends:
+            pricer = self._mesh_pricer(plain)
+            near, far = (
+                pricer.message_time(
+                    Message("send", "send", "pipeline", size, (0, rank))
+                )
+                for rank in (1, layout.pipeline - 1)
+            )
+            self._sends[key] = float(near + far) / 2
+        return self._sends[key]
+
+    def _sharding(self, layout: Layout) -> ShardingEstimate:
+        key = (*_mesh(layout), layout.zero)
+        if key not in self._shardings:
+            self._shardings[key] = ShardingEstimate(
+                self._space.sketch(layout),
+                self.costs(layout),
+                partial(self._mesh_pricer, layout),
+            )
+        return self._shardings[key]
+
+    def _mesh_pricer(self, layout: Layout) -> Pricer:
+        key = _mesh(layout)
+        if key not in self._mesh_pricers:
+            plan = self._space.sketch(layout)
+            degrees = plan.parallelism.degrees
+            self._mesh_pricers[key] = replace(self._pricer(plan), degrees=degrees)
+        return self._mesh_pricers[key]
+
+    def _pricer(self, plan: Plan) -> Pricer:
+        """A pricer with the plan's profile; callers set its degrees."""
+        name = plan.cluster.profile
+        if name not in self._pricers:
+            cluster = plan.build_cluster()
+            usual = plan.synchronization.with_derived(scheme="all-reduce")
+            mesh = plan.parallelism.with_derived(data=plan.parallelism.data or 1)
+            plan = plan.model_copy(
+                update={"synchronization": usual, "parallelism": mesh}
+            )
+            pricer = make_pricer(plan, cluster, plan_profile(plan, cluster))
+            self._pricers[name] = replace(pricer, lateness=1.0)
+        return self._pricers[name]
 
 
-def _ideal(plan: Plan, ways: Ways, repeats: int) -> Estimates:
-    """Bubble of equal stages over their work, and no limit of memory."""
-    microbatches = plan.batch.global_ / (ways.micro * ways.data)
-    bubble = np.tile((ways.pipeline - 1) / (ways.chunks * microbatches), repeats)
-    shape = len(ZERO_STAGES), len(bubble)
-    time = np.broadcast_to(1 + bubble, shape)
-    return Estimates(time, np.zeros(shape), is_time=False)
+def _mesh(layout: Layout) -> tuple[object, ...]:
+    """The fields that decide which GPUs form each group."""
+    return layout[:6], layout.expert_tensor, layout.order, layout.shard

@@ -1,74 +1,78 @@
-"""Which small step towards the best plan helps the given one most."""
+"""The one setting of the best layout that helps the user's own layout most."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import combinations
 
-from rehearsal.simulator.analyses.search.pricing import fits, has_room, merit
+from rehearsal.simulator.analyses.search.evaluation import (
+    Evaluator,
+    is_safe,
+    merit,
+    step_time,
+)
+from rehearsal.simulator.analyses.search.layout import KEYS, Layout
 from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.analyses.search.split import KEYS, changes, split_of
 from rehearsal.simulator.prediction.sweeping.points import Point
-from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
-from rehearsal.topologies.units import Ratio
+from rehearsal.simulator.prediction.sweeping.predicting import Predictions
+from rehearsal.topologies.units import Count, Ratio
 
-_FOLLOWS = "data"  # from the other degrees and the devices
+_DERIVED = frozenset({"data", "shard", "stages"})  # follow from the other settings
 _ENABLING = frozenset({"zero", "micro"})
-_LARGE: Ratio = 0.25  # of what the best plan gains
+_LARGE: Ratio = 0.25  # of the best layout's gain
+_MAX_WORK: Count = 8_000  # for this hint; see `Evaluator.work`
 
 
 def first_change(
     request: Request, own: Point, best: Point, predictions: Predictions
 ) -> Point | None:
-    """The plan as given with one choice of the best plan, that which gains most.
+    """The user's plan with the setting of the best layout that gains most.
 
-    Where no choice alone gains a quarter of what all do, one together with ZeRO, whose
-    memory others may need, or with the size of micro-batches, which may be larger where
-    there are fewer replicas. None if nothing gains.
+    If no single setting gains a quarter of the total, pairs are tried as well: with the
+    ZeRO stage, which frees memory, or with the micro-batch size. None if nothing gains.
     """
-    given = split_of(request.plan)
+    given, target = Layout.of(own), Layout.of(best)
     names = [
         name
-        for name, key in KEYS.items()
-        if name != _FOLLOWS and best.settings[key] != getattr(given, name)
+        for name in KEYS
+        if name not in _DERIVED and getattr(given, name) != getattr(target, name)
     ]
-    alone = _best(request, own, best, [(name,) for name in names], predictions)
-    if alone and _gain(own, alone) > _LARGE * _gain(own, best):
-        return alone
-    pairs = [pair for pair in combinations(names, 2) if not _ENABLING.isdisjoint(pair)]
-    found = alone, _best(request, own, best, pairs, predictions)
-    return min(
-        (point for point in found if point),
-        key=lambda point: merit(point, request),
-        default=None,
-    )
+    evaluator = Evaluator(request, predictions)
+
+    def gains(choices: Sequence[tuple[str, ...]]) -> list[Point]:
+        points = []
+        for taken in choices:
+            layout = _mixed(given, target, taken)
+            if layout is None or evaluator.work + evaluator.work_of(layout) > _MAX_WORK:
+                continue
+            if evaluator.check(layout).memory > request.safe_memory:
+                continue
+            point = evaluator.predict(layout)
+            if is_safe(point, request) and (
+                not is_safe(own, request) or merit(point, request) < merit(own, request)
+            ):
+                settings = {KEYS[name]: getattr(target, name) for name in taken}
+                points.append(replace(point, settings=settings))
+        return points
+
+    found = gains([(name,) for name in names])
+    enough = step_time(own) - _LARGE * (step_time(own) - step_time(best))
+    if not any(step_time(point) < enough for point in found):
+        found += gains(
+            [p for p in combinations(names, 2) if not _ENABLING.isdisjoint(p)]
+        )
+    return min(found, key=lambda point: merit(point, request), default=None)
 
 
-def _gain(own: Point, other: Point) -> float:
-    assert own.measures
-    assert other.measures
-    return own.measures.step_time_s - other.measures.step_time_s
-
-
-def _best(
-    request: Request,
-    own: Point,
-    best: Point,
-    choices: Sequence[tuple[str, ...]],
-    predictions: Predictions,
-) -> Point | None:
-    """The best of the plans that take some of the best plan's choices."""
-    plan, given = request.plan, split_of(request.plan)
-    asked = []
-    for names in choices:
-        taken = {name: best.settings[KEYS[name]] for name in names}
-        changed = {**changes(plan, given._replace(**taken)), KEYS[_FOLLOWS]: None}
-        settings = {KEYS[name]: value for name, value in taken.items()}
-        if has_room(plan, changed, request.memory):  # known long before time is
-            asked.append(Question(plan, settings, changed, "event", None))
-    points = [point for _, point in predictions.each(asked) if fits(point, request)]
-    is_valid = fits(own, request)
-    better = [
-        p for p in points if not is_valid or merit(p, request) < merit(own, request)
-    ]
-    return min(better, key=lambda point: merit(point, request), default=None)
+def _mixed(given: Layout, target: Layout, names: Sequence[str]) -> Layout | None:
+    """`given` with some settings of `target`; None if its degrees are invalid."""
+    layout = given._replace(**{name: getattr(target, name) for name in names})
+    gpus = given.tensor * given.pipeline * given.context * given.data
+    gpus = gpus // given.nodes * layout.nodes
+    data, rest = divmod(gpus, layout.tensor * layout.pipeline * layout.context)
+    if rest:
+        return None
+    is_full = given.shard in {None, given.data * given.context}
+    shard = data * layout.context if is_full else given.shard
+    return layout._replace(data=data, shard=shard if layout.zero else None)

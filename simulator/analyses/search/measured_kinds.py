@@ -1,4 +1,4 @@
-"""Which kinds of split published measurements have, so that predictions were checked.
+"""The kinds of layout that were validated against published measurements.
 
 A test compares this list with the tables in `calibration/published`.
 """
@@ -12,14 +12,14 @@ from rehearsal.simulator.prediction.sweeping.points import Point
 
 
 class Kind(NamedTuple):
-    """What splits have in common that a measurement of one says something of another.
+    """What two layouts must share for a measurement of one to validate the other.
 
     Fields:
         schedule: of the pipeline, by name; empty without one.
-        zero: stage of ZeRO [1].
-        context: whether replicas divide the tokens of a sample.
-        expert: whether they divide experts.
-        has_near_stages: whether the stages of a replica are neighbours.
+        zero: ZeRO stage [1].
+        context: whether it uses context parallelism.
+        expert: whether it uses expert parallelism.
+        has_near_stages: whether pipeline ranks come before data-parallel ranks.
     """
 
     schedule: str
@@ -55,7 +55,7 @@ MEASURED = frozenset(
 
 
 def kind_of(plan: Plan) -> Kind:
-    """Kind of a plan's split."""
+    """The kind of a plan's layout."""
     mesh = plan.parallelism
     has_pipeline = mesh.pipeline > 1
     return Kind(
@@ -68,5 +68,5 @@ def kind_of(plan: Plan) -> Kind:
 
 
 def is_unmeasured(point: Point) -> bool:
-    """Whether a point is a plan with a kind of split that nobody published."""
+    """Whether no published run has this kind of layout."""
     return point.plan is not None and kind_of(point.plan) not in MEASURED

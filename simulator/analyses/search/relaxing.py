@@ -1,48 +1,59 @@
-"""Which constraint stands in the way where a search finds nothing."""
+"""If no layout fits: single changes to the request with which one does."""
 
 from __future__ import annotations
 
-from collections import Counter
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-from rehearsal.simulator.analyses.search.pricing import BUDGET, most_promising
+from rehearsal.simulator.analyses.search.evaluation import Evaluator, step_time
+from rehearsal.simulator.analyses.search.layout import KEYS
+from rehearsal.simulator.analyses.search.optimizer import (
+    MAX_WORK,
+    Limit,
+    Optimizer,
+    Outcome,
+)
 from rehearsal.simulator.analyses.search.request import Request
-from rehearsal.simulator.analyses.search.split import KEYS
-from rehearsal.simulator.prediction.sweeping.points import counted
+from rehearsal.simulator.analyses.search.wording import gpus
+from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions
-from rehearsal.topologies.units import format_quantity
+from rehearsal.topologies.units import Seconds, format_quantity
 
 _DOUBLINGS = 5
-_SHARE = 0.1  # of a search's budget, for each constraint
+_WORK = MAX_WORK / 50  # for each change
 
 
-def relaxations(request: Request, predictions: Predictions) -> Iterator[str]:
-    """Single changes of the request under which there is a plan, in words."""
-    if request.margin:
-        yield from _found(predictions, replace(request, margin=0.0), "a margin of 0")
+def relaxations(
+    request: Request, predictions: Predictions, deadline: Seconds
+) -> Iterator[str]:
+    """One sentence for each change that helps."""
+
+    def found(relaxed: Request, change: str) -> list[str]:
+        for nodes in relaxed.nodes if time.monotonic() < deadline else ():
+            evaluator = Evaluator(relaxed, predictions)
+            optimizer = Optimizer(relaxed, nodes, evaluator, Outcome())
+            if point := optimizer.first(Limit(deadline, _WORK)):
+                step = format_quantity(step_time(point), "s")
+                return [f"with {change}, a layout fits ({step} per step)"]
+        return []
+
+    without_margin = replace(request, margin=0.0)
+    if without_margin.safe_memory > request.safe_memory:
+        yield from found(without_margin, "--margin 0")
+    if request.library:
+        yield from found(replace(request, library=None), "--any-library")
     for name in sorted(request.kept):
-        kept = request.kept - {name}
-        yield from _found(predictions, replace(request, kept=kept), f"any {KEYS[name]}")
-    most = max(request.nodes)
-    for doubling in range(1, _DOUBLINGS + 1):
-        nodes = most * 2**doubling
-        said = (
-            f"{nodes} nodes, {counted(nodes * request.plan.cluster.devices_per_node)}"
+        yield from found(
+            replace(request, kept=request.kept - {name}), f"any {KEYS[name]}"
         )
-        if found := list(_found(predictions, replace(request, nodes=(nodes,)), said)):
-            yield from found
+    for doubling in range(1, _DOUBLINGS + 1):
+        nodes = max(request.nodes) * 2**doubling
+        count = nodes * request.plan.cluster.devices_per_node
+        if count > MAX_DEVICES:
             return
-
-
-def _found(predictions: Predictions, request: Request, change: str) -> Iterator[str]:
-    """A sentence, if there is a plan under a relaxed request."""
-    for nodes in request.nodes:
-        budget = _SHARE * BUDGET
-        for _, point in most_promising(
-            request, nodes, Counter(), predictions, budget=budget
+        if lines := found(
+            replace(request, nodes=(nodes,)), f"{nodes} nodes ({gpus(count)})"
         ):
-            assert point.measures
-            time = format_quantity(point.measures.step_time_s, "s")
-            yield f"with {change}, a step can take {time}"
+            yield from lines
             return

@@ -1,190 +1,230 @@
-"""`search(plan) -> Search`: which split of a plan is best.
+"""`search(plan) -> Search`: the best parallel layout of a job.
 
-Closed forms price all splits. Predicted one by one are those that may be the best, as
-far as the closed forms were wrong about others, and a few more to compare them with.
-Events decide; on a graph, where they take long, the longest path goes before.
+`space` enumerates layouts, `candidates` orders them by their `estimates`, and
+`optimizer` has the event engine predict those that may be the best.
 """
 
 from __future__ import annotations
 
+import os
+import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import inf
 
+from rehearsal.simulator.analyses.search.evaluation import (
+    Evaluator,
+    fits,
+    is_launchable,
+    is_safe,
+    merit,
+)
 from rehearsal.simulator.analyses.search.findings import Search
 from rehearsal.simulator.analyses.search.first_change import first_change
-from rehearsal.simulator.analyses.search.pricing import (
-    BUDGET,
-    fits,
-    merit,
-    most_promising,
-    question,
-    variants,
-    work,
+from rehearsal.simulator.analyses.search.job import Job
+from rehearsal.simulator.analyses.search.layout import KEYS, Layout, layout_of
+from rehearsal.simulator.analyses.search.optimizer import (
+    MAX_WORK,
+    Limit,
+    Optimizer,
+    Outcome,
 )
 from rehearsal.simulator.analyses.search.relaxing import relaxations
 from rehearsal.simulator.analyses.search.request import Objective, Request, make_request
-from rehearsal.simulator.analyses.search.split import Split, split_of
 from rehearsal.simulator.analyses.search.whole_run import is_within, nearest
+from rehearsal.simulator.analyses.search.wording import degrees
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import builtin
+from rehearsal.simulator.planning.text.reading import read_mapping
 from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.points import Point, described
+from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
+from rehearsal.simulator.process.collector import collector_paused
 from rehearsal.simulator.process.progress import Progress
-from rehearsal.topologies.units import Ratio
+from rehearsal.topologies.units import Ratio, Seconds
 
 MARGIN: Ratio = 0.05
-_SCREENED = 80  # percent of the work
-_NUM_FINALISTS = 10
-_OF_EVENTS: Ratio = 0.5  # of the budget
-_PER_MESH = 2  # splits of one mesh among them
+_MAX_ROWS = 10
+_PER_FAMILY = 2  # rows
+_MAX_RISKY = 3
 
 
-def search(  # noqa: PLR0913 - a plan, what is wanted, and where
-    plan: Plan,
+def search(  # noqa: PLR0913 - a job and its options
+    plan: Plan | Job | str | os.PathLike[str],
     objective: Objective = "time",
     *,
     nodes: Sequence[int] | None = None,
     keep: Sequence[str] = (),
     margin: Ratio = MARGIN,
     within: Mapping[str, float | str] | None = None,
+    budget: Seconds | None = None,
+    any_library: bool = False,
     on: str | None = None,
     fresh: bool = False,
 ) -> Search:
-    """The best ways to split `plan` over its devices, or over other numbers of nodes.
+    """Find the best parallel layouts for a plan's model, batch and cluster.
 
-    What a step computes stays the same: model, batch, number formats, optimizer.
+    What a step computes does not change: the model, global batch, precision, optimizer
+    and synchronization scheme stay as they are.
 
     Args:
-        plan: where all values come from that are not searched.
-        objective: `time` for the fastest step, `throughput` for most samples a second
-            and device, `devices` for the fewest devices that suffice; `days`, `money`
-            or `energy` for the run that takes least of it.
-        nodes: numbers of nodes to try; the plan's own if left out [1].
-        keep: dotted keys that stay as the plan has them, such as `parallelism.zero`.
-        margin: part of a device's memory that stays free [1].
-        within: what a whole run may take at most, such as
+        plan: a plan, or the path of a plan file, which needs no valid layout.
+        objective: `time` (fastest step), `throughput` (most samples per second per
+            GPU), `devices` (fewest GPUs), or the run with the least `days`, `money` or
+            `energy`.
+        nodes: node counts to try; default: the plan's [1].
+        keep: dotted keys that keep the plan's value, such as `parallelism.zero`.
+        margin: fraction of GPU memory to leave free. The best layout is never close to
+            OOM, whatever the margin [1].
+        within: limits on the whole run, such as
             `{"days": 30, "money": 250000, "energy": "500 MWh"}`.
+        budget: wall-clock time after which the best layout so far is returned [s].
+        any_library: also consider layouts that `training.library` cannot launch.
         on, fresh: as for `scale`.
 
     Raises:
-        NoCluster: nobody answers at `on`.
-        PlanError: a request that means nothing, or a plan without comparable steps.
+        NoCluster: no scheduler answers at `on`.
+        PlanError: an invalid argument or plan.
 
     >>> search(plan, keep=["parallelism.zero"]).best  # doctest: +SKIP
     """
-    plan = with_micro_batches(plan)
-    nodes, keep, margin, within = builtin((nodes, keep, margin, within))
-    request = make_request(plan, objective, nodes, keep, margin, within)
-    own_split = split_of(plan)
-    left_out: Counter[str] = Counter()
-    found: list[tuple[Split, Point]] = []
-    finalists: list[Point] = []
-    too_much: list[Point] = []
-    is_interrupted = False
-    with Progress("searching, percent", 100) as progress, Cores(on) as cores:
-        predictions = Predictions(plan, cores, is_fresh=fresh)
-        asked = Question(
-            plan, own_split.settings, {}, "event", plan.cluster.num_devices
-        )
-        ((_, own),) = predictions.each([asked], is_open=True)
-        try:
-            for pair in _promising(request, left_out, predictions, progress, too_much):
-                found.append(pair)  # noqa: PERF402 - kept when it is interrupted
-            found.sort(key=lambda pair: merit(pair[1], request))
-            progress.show(_SCREENED, "other schedules and stages of ZeRO")
-            found += variants(request, found, predictions)
-            found.sort(key=lambda pair: merit(pair[1], request))
-            progress.show(100 - _NUM_FINALISTS, "with events")
-            best = _finalists(found, own_split)
-            if request.screen == "event":
-                finalists += [point for _, point in best]
-            else:
-                chosen = [question(plan, split, "event") for split, _ in best]
-                for _, point in predictions.each(chosen):
-                    finalists.append(point)
-                    done = 100 - _NUM_FINALISTS + len(finalists)
-                    progress.show(done, "with events")
-        except KeyboardInterrupt:
-            is_interrupted = True
-        if own_split.nodes in request.nodes:
-            finalists.append(own)
-        ranked = [
-            point
-            for point in finalists
-            if fits(point, request) and is_within(point, request.limits)
-        ]
-        ranked.sort(key=lambda point: (*merit(point, request), repr(point.settings)))
+    began = time.monotonic()
+    nodes, keep, margin, within, budget = builtin((nodes, keep, margin, within, budget))
+    job = as_job(plan, keep)
+    request = make_request(
+        job.plan if job.problem else with_micro_batches(job.plan),
+        objective,
+        nodes=nodes,
+        keep=keep,
+        margin=margin,
+        within=within,
+        budget=budget,
+        any_library=any_library,
+    )
+    deadline = began + (budget or inf)
+    with Cores(on) as cores:
+        predictions = Predictions(request.plan, cores, is_fresh=fresh)
+        own = _own(request, job.problem, predictions)
+        outcome, is_interrupted = Outcome(), True
+        with suppress(KeyboardInterrupt):
+            _optimize(request, predictions, outcome, deadline)
+            is_interrupted = False
+        if own.measures and request.plan.cluster.nodes in request.nodes:
+            layout = layout_of(request.plan)
+            others = {k: point for k, point in outcome.points.items() if k != layout}
+            outcome.points = {layout: own, **others}  # first, so that it wins ties
+        ranked, risky, too_costly = _ranking(request, outcome, own)
+        is_complete = outcome.is_complete and not is_interrupted
         gain = None
-        if ranked and ranked[0] is not own and own.measures and not is_interrupted:
+        relaxed: tuple[str, ...] = ()
+        if ranked and own.measures and is_complete and time.monotonic() < deadline:
             gain = first_change(request, own, ranked[0], predictions)
-        is_empty = not ranked and not is_interrupted
-        is_over = is_empty and bool(too_much)
-        relaxed = (
-            tuple(relaxations(request, predictions)) if is_empty and not is_over else ()
-        )
+        if not ranked and not too_costly and is_complete:
+            relaxed = tuple(relaxations(request, predictions, deadline))
     return Search(
         request=request,
         ranked=tuple(ranked),
+        risky=tuple(risky),
         own=own,
-        num_priced=len(found),
-        left_out=dict(left_out),
+        num_priced=len(outcome.points),
+        left_out=dict(+outcome.pruned),
         relaxations=relaxed,
         first_change=gain,
         is_interrupted=is_interrupted,
-        nearest=nearest(too_much, request.limits) if is_over else "",
+        is_complete=is_complete,
+        nearest=nearest(too_costly, request.limits)
+        if too_costly and not ranked
+        else "",
     )
 
 
-def _promising(
-    request: Request,
-    left_out: Counter[str],
-    predictions: Predictions,
-    progress: Progress,
-    too_much: list[Point],
-) -> Iterator[tuple[Split, Point]]:
-    """The most promising splits of every number of nodes, which share the budget.
-
-    Those whose run takes more than it may are added to `too_much` instead.
-    """
-    share = 1 / len(request.nodes)
-    for number, nodes in enumerate(request.nodes):
-
-        def show(spent: Ratio, split: Split, done: int = number) -> None:
-            percent = int(_SCREENED * share * (done + spent))
-            progress.show(percent, described(split.settings))
-
-        is_enough = False
-        for pair in most_promising(
-            request, nodes, left_out, predictions, budget=share * BUDGET, show=show
-        ):
-            if not is_within(pair[1], request.limits):
-                left_out["have a run that takes more than it may"] += 1
-                too_much.append(pair[1])
-                continue
-            is_enough = request.objective == "devices"
-            yield pair
-        more = len(request.nodes) - number - 1
-        if is_enough and more:
-            left_out["numbers of nodes are more than needed"] += more
-            return
+def as_job(plan: Plan | Job | str | os.PathLike[str], keep: Sequence[str]) -> Job:
+    """The job of any input that `search` accepts."""
+    if isinstance(plan, Job):
+        return plan
+    if isinstance(plan, Plan):
+        return Job(plan)
+    return Job.from_text(*read_mapping(plan), plan, [], keep)
 
 
-def _finalists(
-    found: list[tuple[Split, Point]], own: Split
-) -> list[tuple[Split, Point]]:
-    """The best splits, few of any one mesh, without the plan's own."""
-    meshes: Counter[tuple[int, ...]] = Counter()
-    chosen: list[tuple[Split, Point]] = []
-    spent = 0.0
-    for split, point in found:
-        meshes[split.mesh] += 1
-        if split == own or meshes[split.mesh] > _PER_MESH:
-            continue
-        assert point.plan
-        spent += work(point.plan, split)
-        if len(chosen) == _NUM_FINALISTS or (chosen and spent > _OF_EVENTS * BUDGET):
-            break
-        chosen.append((split, point))
-    return chosen
+def _own(request: Request, problem: str, predictions: Predictions) -> Point:
+    """The prediction of the plan as it was given."""
+    plan = request.plan
+    devices = plan.cluster.num_devices
+    if problem:
+        settings = dict.fromkeys(KEYS.values()) | {KEYS["nodes"]: plan.cluster.nodes}
+        return Point(
+            settings=settings,
+            devices=devices,
+            plan=None,
+            status="invalid",
+            reason=problem,
+        )
+    asked = Question(plan, layout_of(plan).settings, {}, "event", devices)
+    ((_, own),) = predictions.each([asked])
+    return own
+
+
+def _optimize(
+    request: Request, predictions: Predictions, outcome: Outcome, deadline: Seconds
+) -> None:
+    """Search each node count in turn; they share the time that is left."""
+    with Progress("searching, node counts", len(request.nodes)) as progress:
+        for done, nodes in enumerate(request.nodes):
+
+            def show(layout: Layout, done: int = done) -> None:
+                predicted = f"{len(outcome.points)} layouts predicted"
+                progress.show(done, f"{predicted}, now {degrees(layout)}")
+
+            now, left = time.monotonic(), len(request.nodes) - done
+            found = _allowed(request, outcome.points.values())
+            if found and request.objective == "devices":
+                outcome.pruned["node counts larger than needed"] += left
+                return
+            if found and now > deadline:
+                outcome.pruned["node counts not searched"] += left
+                outcome.is_complete = False
+                return
+            limit = Limit(
+                now + (deadline - now) / left, inf if request.budget else MAX_WORK
+            )
+            with collector_paused():
+                evaluator = Evaluator(request, predictions)
+                Optimizer(request, nodes, evaluator, outcome).run(limit, show)
+
+
+def _allowed(request: Request, points: Iterable[Point]) -> list[Point]:
+    return [p for p in points if is_safe(p, request) and is_within(p, request.limits)]
+
+
+def _ranking(
+    request: Request, outcome: Outcome, own: Point
+) -> tuple[list[Point], list[Point], list[Point]]:
+    """The best layouts, better ones close to OOM, and those beyond the run's limits."""
+    usable = {
+        layout: point
+        for layout, point in outcome.points.items()
+        if fits(point, request) and is_launchable(point, request)
+    }
+
+    def order(point: Point) -> tuple[float, ...]:
+        assert point.measures
+        return *merit(point, request), point.measures.memory_peak_bytes
+
+    ranked: list[Point] = []
+    risky: list[Point] = []
+    too_costly: list[Point] = []
+    families: Counter[tuple[int, ...]] = Counter()
+    for layout, point in sorted(usable.items(), key=lambda pair: order(pair[1])):
+        if not is_within(point, request.limits):
+            outcome.pruned["over the limits of the run"] += 1
+            too_costly.append(point)
+        elif not is_safe(point, request):
+            risky += [] if ranked else [point]
+        elif families[layout.family] < _PER_FAMILY or point is own:
+            families[layout.family] += 1
+            ranked.append(point)
+    rows = [point for i, point in enumerate(ranked) if i < _MAX_ROWS or point is own]
+    return rows, risky[:_MAX_RISKY], too_costly

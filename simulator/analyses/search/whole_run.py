@@ -1,4 +1,4 @@
-"""Days, money and energy of a plan's whole run, as what a search wants and allows."""
+"""Duration, cost and energy of a whole run, as objectives and limits of a search."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from rehearsal.topologies.units import (
 
 
 class Spent(NamedTuple):
-    """What a run takes; infinite where it never ends, 0 where nothing says it.
+    """The totals of a run; infinite if it never ends, 0 where unknown.
 
     Fields:
         days: from the first step to the last [s].
-        money: of all devices [US dollars].
+        money: cost of all GPUs [US dollars].
         energy: of all nodes and their cooling [J].
     """
 
@@ -37,7 +37,7 @@ class Spent(NamedTuple):
     energy: float
 
     def text(self) -> str:
-        """What is known of all three, in words.
+        """The known totals, in words.
 
         >>> Spent(days=8e6, money=0.0, energy=1e12).text()
         'takes 92.6 d, 278 MWh'
@@ -54,7 +54,7 @@ _EXAMPLES = {"days": "30", "money": "250000", "energy": "500 MWh"}
 
 
 def spent(point: Point) -> Spent:
-    """What the whole run of a predicted plan takes."""
+    """The totals of a predicted plan's whole run."""
     assert point.plan
     assert point.measures
     try:
@@ -65,7 +65,7 @@ def spent(point: Point) -> Spent:
 
 
 def is_within(point: Point, limits: Mapping[str, float]) -> bool:
-    """Whether a plan's run takes no more than it may."""
+    """Whether a plan's run is within the limits."""
     if not limits:
         return True
     found = spent(point)._asdict()
@@ -73,7 +73,7 @@ def is_within(point: Point, limits: Mapping[str, float]) -> bool:
 
 
 def nearest(points: Sequence[Point], limits: Mapping[str, float]) -> str:
-    """The run that breaks its limits least, in words."""
+    """The run that exceeds the limits least, in words."""
 
     def excess(found: Spent) -> float:
         amounts: dict[str, float] = found._asdict()
@@ -85,17 +85,17 @@ def nearest(points: Sequence[Point], limits: Mapping[str, float]) -> str:
 def limits_from(
     within: Mapping[str, float | str],
 ) -> tuple[dict[str, float], list[Fault]]:
-    """Limits in SI units and dollars, and the faults of what was given."""
+    """Limits in SI units and dollars, and the errors in them."""
     limits, faults = {}, []
     for name, given in within.items():
         key = f"within.{name}"
         if name not in NAMES:
-            faults.append(Fault(key, f"is no limit; allowed: {', '.join(NAMES)}"))
+            faults.append(Fault(key, f"unknown limit; allowed: {', '.join(NAMES)}"))
             continue
         try:
             limits[name] = _parsed(name, str(given))
         except (UnitError, ValueError):
-            example = f"write such as {_EXAMPLES[name]}"
+            example = f"write a positive value, such as {_EXAMPLES[name]}"
             faults.append(Fault(key, f"cannot be {shown(given)}", example))
     return limits, faults
 
@@ -114,7 +114,7 @@ def _parsed(name: str, text: str) -> float:
 
 
 def run_faults(plan: Plan, names: Sequence[str]) -> Iterator[Fault]:
-    """What a plan has to say for its run to have these."""
+    """Errors if the plan lacks a key that these totals need."""
     if not names:
         return
     if plan.run is None:
@@ -122,8 +122,8 @@ def run_faults(plan: Plan, names: Sequence[str]) -> Iterator[Fault]:
         yield Fault("objective", f"'{names[0]}' needs the length of the run", remedy)
         return
     if "money" in names and price_of(plan) is None:
-        problem = f"nothing says what a {plan.cluster.device} costs"
-        yield Fault("run.price", problem, "add it, in dollars an hour")
+        problem = f"no price is known for {plan.cluster.device}"
+        yield Fault("run.price", problem, "add it, in dollars per GPU-hour")
     if "energy" in names and power_of(plan) is None:
-        problem = f"nothing says what power a {plan.cluster.device} takes"
+        problem = f"no power draw is known for {plan.cluster.device}"
         yield Fault("run.power", problem, 'add it, such as "700 W"')

@@ -61,6 +61,12 @@ class ScheduledPlan:
     stages: tuple[LoweredStage, ...]
     rows: Schedule
 
+    @property
+    def layers_per_stage(self) -> list[int]:
+        """Blocks of each virtual stage in forward order, without embedding and head."""
+        stages = (lowered.stage.layers for lowered in self.stages)
+        return [sum(layer.role == "block" for layer in layers) for layers in stages]
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Job(ScheduledPlan):

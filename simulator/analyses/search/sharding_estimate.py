@@ -1,0 +1,217 @@
+"""Closed-form cost of data parallelism: states, their collectives and the optimizer.
+
+Source: Rajbhandari et al., arXiv:1910.02054, sections 5 and 7 (ZeRO); Zhao et al.,
+arXiv:2304.11277, section 3.2.2 (HSDP).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+
+from rehearsal.simulator.analyses.search.layer_costs import Cost, LayerCosts
+from rehearsal.simulator.analyses.search.layout import Layout
+from rehearsal.simulator.analyses.search.pipeline_estimate import (
+    PipelineEstimate,
+    RankLoad,
+)
+from rehearsal.simulator.lowering.formats import element_bytes
+from rehearsal.simulator.lowering.replicas.compression import Gradients, sent_bytes
+from rehearsal.simulator.lowering.replicas.sharding.holding import divided_states
+from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
+from rehearsal.simulator.lowering.replicas.states import (
+    bucket_bytes,
+    host_update,
+    plan_traffic,
+    step_bytes,
+    whole_states,
+)
+from rehearsal.simulator.planning.plan import Plan
+from rehearsal.simulator.prediction.memory.new_gradients import frees_gradients
+from rehearsal.simulator.pricing.pricer import Pricer
+from rehearsal.simulator.primitives.workload import Axis, Message, Pattern
+from rehearsal.topologies.units import Bytes, Count, Seconds
+
+
+class ShardingEstimate:
+    """The data-parallel costs of one mesh, ZeRO stage and shard group.
+
+    Collectives are priced on first use, because most layouts are out of memory.
+
+    Args:
+        plan: with that mesh and sharding.
+        costs: of its layers; only their parameters are used.
+        pricer: returns the pricer of that mesh.
+    """
+
+    def __init__(
+        self, plan: Plan, costs: LayerCosts, pricer: Callable[[], Pricer]
+    ) -> None:
+        self._plan, self._pricer = plan, pricer
+        self._rule = rule = sharding_of(plan)
+        self._zero = rule.stage if rule else 0
+        self._gradient = element_bytes(plan.training.gradient_precision)
+        self._element = element_bytes(plan.training.precision)
+        self._shards = (rule.shards, rule.expert_shards) if rule else (1, 1)
+        if rule:
+            self._states = tuple(
+                sum(divided_states(plan, rule, rule.stage, of_experts=each))
+                for each in (False, True)
+            )
+        else:
+            whole = sum(whole_states(plan))
+            has_buckets = plan.parallelism.replicas > 1
+            self._states = (whole + has_buckets * bucket_bytes(plan), whole)
+        self._updating = step_bytes(plan)
+        blocks = costs.sums[costs.last] - costs.sums[costs.first]
+        self._block = max(
+            float(blocks[Cost.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
+        )
+        total = max(float(costs.total[Cost.PARAMETERS]), 1.0)
+        self._expert_share = float(costs.total[Cost.EXPERTS]) / total
+        # Parameters of one collective.
+        bucket = max(plan.synchronization.bucket / self._gradient, self._block)
+        stage = total / plan.parallelism.pipeline
+        self._unit = min(bucket, stage) if plan.synchronization.overlap else stage
+        if self._zero == 3:
+            self._unit = self._block
+
+    def _reduces_each(self, microbatches: int) -> bool:
+        """Whether gradients are reduced after every micro-batch."""
+        mesh = self._plan.parallelism
+        each = mesh.pipeline == 1 if mesh.reduce_each is None else mesh.reduce_each
+        return self._zero > 1 and (each or microbatches == 1)
+
+    def _updated(self, rank: RankLoad) -> Count:
+        dense = rank.parameters - rank.experts
+        return dense / self._shards[0] + rank.experts / self._shards[1]
+
+    def memory(self, layout: Layout, passes: PipelineEstimate) -> Bytes:
+        """Tensors on the fullest GPU at their peak [B]."""
+        count, unsharded = passes.microbatches, 0.0
+        if self._zero > 1 and not self._reduces_each(count):
+            # Unsharded gradients accumulate until the last micro-batch.
+            chunks = layout.num_stages // layout.pipeline
+            is_long = layout.pipeline == 1 or count > min(chunks, 2) * layout.pipeline
+            share = is_long if self._zero == 3 else 1 / chunks
+            unsharded = share * self._gradient * (1 - 1 / self._shards[1])
+        elif not self._zero and count == layout.pipeline == 1:
+            unsharded = -self._gradient * frees_gradients(self._plan)
+        gathered = 2 * self._element * self._block if self._zero == 3 else 0.0
+        return max(
+            self._states[0] * (rank.parameters - rank.experts)
+            + self._states[1] * rank.experts
+            + max(
+                rank.other + gathered + unsharded * rank.parameters,
+                self._updating * self._updated(rank),
+            )
+            for rank in passes.ranks
+        )
+
+    def step_time(self, layout: Layout, passes: PipelineEstimate) -> Seconds:
+        """Time of the whole step [s]."""
+        mesh, count = self._plan.parallelism, passes.microbatches
+        largest = max(passes.ranks, key=lambda rank: rank.parameters)
+        reduce, across, gather, update = self._rates
+        time = passes.time + update * self._updated(largest)
+        if self._zero > 1:  # passes with collectives between their layers do not pair
+            time += passes.hidden
+        forward, backward = passes.forward, passes.backward
+        chunks = layout.num_stages // layout.pipeline
+        overlaps = self._plan.synchronization.overlap
+        size, slots = largest.parameters, count + (layout.pipeline - 1) / chunks
+        if self._zero == 3:
+            is_ahead, rule = mesh.prefetch > 0, self._rule
+            assert rule
+            again = gather * (mesh.reshard and not rule.stays_behind)
+            first = gather if mesh.reshard or not rule.is_lasting else gather / count
+            each = max(again + reduce, across) if self._reduces_each(count) else again
+            longer = self._exposed(first, size, forward * is_ahead)
+            longer += self._exposed(each, size, backward * (is_ahead or overlaps))
+            time += slots * longer
+            if self._reduces_each(count):
+                return time
+            backward = max(backward - again * size, 0.0)
+        else:
+            hiding = forward * mesh.overlap_gather
+            # With overlap, each rank starts to gather when a micro-batch reaches it.
+            chunk = self._exposed(gather, size / chunks, forward / chunks)
+            in_turn = layout.pipeline * chunk * mesh.overlap_gather
+            time += max(self._exposed(gather, size, hiding), in_turn)
+        reduce = max(reduce, across) if overlaps else reduce + across
+        if self._reduces_each(count):
+            hiding = (forward + backward) * overlaps
+            time += (count - 1) * self._exposed(reduce, size, hiding, has_tail=False)
+        elif chunks > 1 and self._rule and self._rule.is_reduced_in_runs:
+            rounds = count / layout.pipeline
+            hiding = layout.pipeline * (forward + backward) * overlaps
+            time += (rounds - 1) * self._exposed(reduce, size, hiding, has_tail=False)
+        # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
+        size = passes.ranks[0].parameters
+        # With virtual stages, a chunk's gradients are final up to a round earlier.
+        earlier = (chunks - 1) * min(layout.pipeline, count) * (backward + forward / 2)
+        return time + self._exposed(
+            reduce, size, (backward + earlier) / chunks * overlaps
+        )
+
+    def _exposed(
+        self,
+        rate: Seconds,
+        parameters: Count,
+        compute: Seconds,
+        *,
+        has_tail: bool = True,
+    ) -> Seconds:
+        """Time that collectives add to the compute that they overlap with [s].
+
+        Args:
+            rate: their time per parameter [s].
+            parameters: of all of them [1].
+            compute: that can hide them [s].
+            has_tail: whether one of them has nothing to overlap with.
+        """
+        total = rate * parameters
+        tail = rate * min(self._unit, parameters) * has_tail
+        hidden = min(total - tail, compute)
+        return total - hidden * self._hidden_share
+
+    @cached_property
+    def _hidden_share(self) -> float:
+        return 1 / (1 + self._pricer().profile.overlap_slowdown)
+
+    @cached_property
+    def _rates(self) -> tuple[Seconds, Seconds, Seconds, Seconds]:
+        """Time per parameter: reduction, HSDP all-reduce, all-gather, update [s]."""
+        plan, rule, pricer = self._plan, self._rule, self._pricer()
+        bandwidth = (
+            pricer.profile.memory_efficiency * pricer.cluster.device.memory_bandwidth
+        )
+        update = plan_traffic(plan) / bandwidth
+        if plan.training.offload:
+            update = (
+                pricer.item(host_update(plan, self._unit), "step").busy / self._unit
+            )
+        unit = Gradients(self._unit, self._gradient)
+        sent = sent_bytes(plan.synchronization, unit)
+        if rule is None:
+            reduce = self._rate("all-reduce", ("data", "expert-data"), sent)
+            return reduce, 0.0, 0.0, update
+        axes: tuple[Axis, Axis] = ("shard", rule.expert_axis)
+        pattern: Pattern = "all-reduce" if rule.sums_whole else "reduce-scatter"
+        across = 0.0
+        if rule.copies > 1:
+            part = self._updated(RankLoad(0.0, 1.0, self._expert_share))
+            message = Message("gradients", "all-reduce", "replicate", sent * part)
+            across = pricer.message_time(message) / self._unit
+        gather = self._rate("all-gather", axes, self._element * self._unit)
+        return self._rate(pattern, axes, sent), across, gather, update
+
+    def _rate(self, pattern: Pattern, axes: tuple[Axis, Axis], size: Bytes) -> Seconds:
+        """Time per parameter of a collective on dense and on expert parameters [s]."""
+        shares = 1 - self._expert_share, self._expert_share
+        messages = (
+            Message("states", pattern, axis, size * share)
+            for axis, share in zip(axes, shares, strict=True)
+            if share
+        )
+        return float(sum(map(self._pricer().message_time, messages))) / self._unit
