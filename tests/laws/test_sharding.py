@@ -158,7 +158,7 @@ def test_where_compute_is_long_only_the_ends_of_the_passes_are_exposed():
         + (block.busy - head.busy)
         + (named["reduce-scatter block"].busy - last.busy)
         + named["reduce-scatter root"].busy
-        + named["norm of parts"].busy
+        + named["sharded gradient norm"].busy
     )
     parts = breakdown(run(job, "event"))
     assert parts.exposed_communication_s == pytest.approx(exposed, rel=ROUNDING)

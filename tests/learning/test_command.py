@@ -88,7 +88,7 @@ def test_divergence_has_a_time(command, tmp_path):
         (("--scheme", ""), "--scheme"),
         (("--scheme", "local-sdg"), "--scheme local-sdg: synchronization.scheme"),
         (("--scheme", "local-sgd period"), "--scheme period"),
-        (("--scheme", "local-sgd bound=2"), "synchronization.bound: is of"),
+        (("--scheme", "local-sgd bound=2"), "synchronization.bound: applies only"),
         (("--over", "cluster.nodes"), "--over"),
     ],
 )

@@ -81,7 +81,7 @@ def test_operators_that_nothing_executes_say_so():
     model = build_from_config(json.dumps(HYBRID), {"sequence_length": 64})
     recipe = Recipe(TensorOptions(torch.device("cpu"), torch.float32), 0.0)
     scan = next(op for op in model.layers[1].operators if op.name == "state")
-    with pytest.raises(Uncovered, match="operator 'state': nothing executes it yet"):
+    with pytest.raises(Uncovered, match="'state' has no PyTorch implementation"):
         module_of(scan, recipe)
 
 
