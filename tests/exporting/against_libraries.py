@@ -5,12 +5,14 @@ collect by itself. Megatron-LM's argument parser is not on PyPI: its checks run 
 checkout is first on the path, as with `make test-export MEGATRON_LM=DIRECTORY`.
 """
 
+from functools import cache
 from importlib.util import find_spec
 
 import pytest
 from transformers import AutoConfig
 
-from rehearsal import export_plan
+from rehearsal import export_plan, search
+from rehearsal.simulator.planning.libraries import unsupported
 from tests.exporting import validators
 from tests.exporting.jobs import plan_of, supported_plans
 
@@ -21,6 +23,13 @@ needs_checkout = pytest.mark.skipif(
     reason="MEGATRON_LM is not set",
 )
 COUNT = 60
+SECONDS = 4  # of a search; an early winner has to launch too
+SEARCHED = (
+    ({"name": "llama3-8b", "layers": 8, "sequence_length": 2048}, 2),
+    ({"name": "llama3-70b"}, 8),
+    ({"name": "deepseek-v2-lite"}, 4),
+    ({"name": "llama3-8b", "sequence_length": 65536}, 4),
+)
 MEGATRON = ("megatron-lm", "megatron-bridge", "nemo-performance")
 CHECKS = [
     *((library, validators.check_megatron_core) for library in MEGATRON),
@@ -80,3 +89,24 @@ def test_hugging_face_models_in_megatron(kind, tmp_path):
     plan = plan_of("nemo", {"file": str(path), "sequence_length": 8192})
 
     validators.check_megatron_lm(plan, export_plan(plan), tmp_path)
+
+
+@cache
+def winners(library):
+    """The three best layouts of each job that fits under a library."""
+    plans = []
+    for model, nodes in SEARCHED:
+        job = plan_of(library, model, nodes).replace({"batch.micro": None})
+        plans += [each.plan for each in search(job, budget=SECONDS).ranked[:3]]
+    return plans
+
+
+@pytest.mark.parametrize(("library", "check"), CHECKS)
+def test_winners_of_a_search(library, check, tmp_path):
+    assert winners(library)
+    for plan in winners(library):
+        text = export_plan(plan)
+        print(text)  # noqa: T201 - pytest shows the last one on failure
+
+        assert unsupported(plan) == []
+        check(plan, text, tmp_path)
