@@ -4,7 +4,8 @@ import re
 import shlex
 import shutil
 import tomllib
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from fnmatch import fnmatch
 from math import ceil
 from pathlib import Path
@@ -35,9 +36,13 @@ def blocks(page: Path, language: str) -> list[str]:
     return re.findall(pattern, page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
-def anchor(heading: str) -> str:
-    """Name that a code host gives a heading."""
-    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+def anchors(headings: list[str]) -> Iterator[str]:
+    """The anchors that GitHub gives to headings; repeated ones are numbered."""
+    seen = Counter()
+    for heading in headings:
+        name = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+        yield f"{name}-{seen[name]}" if seen[name] else name
+        seen[name] += 1
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -48,7 +53,7 @@ def test_links_lead_somewhere(page):
         assert found.exists(), target
         if fragment:
             headings = re.findall(r"^#+ (.*)$", found.read_text("utf-8"), re.MULTILINE)
-            assert fragment in map(anchor, headings), target
+            assert fragment in anchors(headings), target
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
