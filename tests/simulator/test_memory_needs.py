@@ -116,7 +116,7 @@ def test_a_workspace_is_that_of_the_chosen_algorithm():
     every channel in and out, and 36 for every filter.
     """
     found = peak(arrange(Plan.from_mapping(NETWORK)))
-    assert found.when.endswith("conv1_2")
+    assert found.when.endswith("(conv1_2)")
     assert found.parts.workspace == 4 * 36 * (32 * 56**2 * (64 + 64) + 64 * 64)
 
 
