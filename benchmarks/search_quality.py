@@ -7,6 +7,9 @@ For each seeded job, two references are predicted one by one:
 
     python benchmarks/search_quality.py [--jobs 30] [--layouts 500] [--cache FILE]
 
+`--published` instead compares the winner with the layout of the largest run of each
+published table, which the search is not told. `--speed` times a search for DeepSeek-V3.
+
 The sampler uses only the plan validator and shares no code with the search. A layout
 is skipped if it is close to OOM, or if the passes of its busiest GPU alone take longer
 than the best step so far.
@@ -16,14 +19,24 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
+import resource
+import subprocess
+import sys
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from math import inf
 from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple, get_args
 
 from rehearsal import Plan, search, simulate
+from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.scoring.score import row_plan
+from rehearsal.simulator.analyses.search.job import Job
 from rehearsal.simulator.errors import RehearsalError
 from rehearsal.simulator.planning.libraries import unsupported
 from rehearsal.simulator.planning.rules.tokens import num_experts
@@ -63,6 +76,12 @@ FAMILIES = {
 }
 LIBRARIES = (None, None, "megatron-bridge", "megatron-lm", "torchtitan", "deepspeed")
 NETWORKS = (("infiniband-ndr", 8), ("infiniband-hdr", 4), ("ethernet-100", 1))
+PUBLISHED = Path(__file__).parent.parent / "calibration" / "published"
+LARGE = 512  # GPUs
+DEEPSEEK = """model.name = "deepseek-v3"
+batch.global = 16384
+cluster = { device = "h100-sxm5-80gb", nodes = 256, devices_per_node = 8 }
+"""
 TRIES = 40  # draws per requested layout; small jobs have fewer layouts than requested
 
 
@@ -268,6 +287,50 @@ def score(seed: int, count: int, cache: dict[str, Any] | None = None) -> Score:
     return Score(winner, sampled, changed, num_sampled, cpu)
 
 
+def published() -> None:
+    """Print how the winner compares with the layout of each large published run."""
+    for file in read_score_files([str(PUBLISHED)]):
+        plans = []
+        for row in file.rows:
+            with suppress(RehearsalError):
+                plans.append(row_plan(file, row))
+        large = [p for p in plans if isinstance(p, Plan) and p.world_size >= LARGE]
+        large = [p for p in large if not (p.stage_times or p.device_step or p.is_run)]
+        if not large:
+            continue
+        plan = max(large, key=lambda each: each.world_size)
+        theirs = simulate(plan)
+        name = f"{Path(file.path).stem:<26} {plan.world_size:>6,} GPUs"
+        if theirs.fits != "yes":
+            print(f"{name}  skipped: predicted close to OOM or beyond", flush=True)
+            continue
+        hidden = Job(plan, "withheld")  # so that it is not a candidate
+        found = search(hidden, any_library=bool(unsupported(plan)), fresh=True)
+        ours = simulate(found.best).step_time_s if found.best else inf
+        print(f"{name}  vs published {ours / theirs.step_time_s - 1:+6.1%}", flush=True)
+
+
+def speed() -> None:
+    """Print the CPU time and memory of a search for DeepSeek-V3 on 2,048 H100."""
+    with TemporaryDirectory() as folder:
+        path = Path(folder, "plan.toml")
+        path.write_text(DEEPSEEK)
+        commands = (
+            [sys.executable, "-c", "import numpy, simpy"],
+            [sys.executable, "-m", "rehearsal", "search", str(path), "--fresh"],
+        )
+        turns = [[_cpu_time(command) for command in commands] for _ in range(3)]
+    ratio = median(ours / bare for bare, ours in turns)
+    peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024
+    print(f"{ratio:.0f} x `import numpy, simpy` (goal: 60), {peak:.0f} MiB")
+
+
+def _cpu_time(command: list[str]) -> float:
+    before = os.times()
+    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    return sum(os.times()[2:4]) - sum(before[2:4])
+
+
 def main() -> None:
     """Print, for each job, how much slower the winner is than each reference."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -275,7 +338,14 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="seed of the first job")
     parser.add_argument("--layouts", type=int, default=500)
     parser.add_argument("--cache", type=Path, help="JSON file of the best samples")
+    parser.add_argument(
+        "--published", action="store_const", const=published, dest="run"
+    )
+    parser.add_argument("--speed", action="store_const", const=speed, dest="run")
     options = parser.parse_args()
+    if options.run:
+        options.run()
+        return
     file = options.cache
     cache = json.loads(file.read_text()) if file and file.exists() else {}
     for seed in range(options.first, options.first + options.jobs):

@@ -135,7 +135,9 @@ class Candidates:
                     self._pruned["out of memory"] += 1
                     continue
                 time = self.estimator.step_time(each, passes)
-                self._push(time, None, (each, Estimate(time, memory)))
+                self._push(
+                    time, None, (each, Estimate(time, memory, time - passes.time))
+                )
                 self._walk_at(time, layout)
                 self._max_priced = self._max_priced and _MAX_PRICED
             if least > self._memory:

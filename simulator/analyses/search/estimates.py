@@ -46,10 +46,11 @@ _LEAST_SHARE: Ratio = 0.7  # of the activations of equal stages
 
 
 class Estimate(NamedTuple):
-    """Step time [s] and peak memory per GPU [B]."""
+    """Step time [s], peak memory per GPU [B], and data parallelism's time [s]."""
 
     time: Seconds
     memory: Bytes
+    data_parallel: Seconds = 0.0
 
 
 class Estimator:
@@ -70,7 +71,8 @@ class Estimator:
         passes = self.pipeline(layout)
         if passes is None:
             return None
-        return Estimate(self.step_time(layout, passes), self.memory(layout, passes))
+        time = self.step_time(layout, passes)
+        return Estimate(time, self.memory(layout, passes), time - passes.time)
 
     def costs(self, layout: Layout) -> LayerCosts:
         """The costs of each layer."""
@@ -108,17 +110,20 @@ class Estimator:
         if SCHEDULES[layout.schedule].has_parts:
             kept = max(kept, total[Cost.DEFERRED] * min(count, ranks / 2))
         share = _LEAST_SHARE if ranks > 1 else 1.0
-        return Estimate(float(count * work / ranks + fill), float(share * kept / ranks))
+        return Estimate(
+            float(count * max(work, total[Cost.HOST]) / ranks + fill),
+            float(share * kept / ranks),
+        )
 
     def ideal(self, layout: Layout) -> PipelineEstimate:
         """The passes of a layout if all its stages were equal, within `bounds`."""
         mean = (self.costs(layout).total / layout.pipeline).tolist()
-        time, memory = self.bounds(layout)
+        time, memory, _ = self.bounds(layout)
         rank = RankLoad(memory, mean[Cost.PARAMETERS], mean[Cost.EXPERTS])
         count = self._space.microbatches(layout)
-        return PipelineEstimate(
-            time, 0.0, count, mean[Cost.FORWARD], mean[Cost.BACKWARD], (rank,)
-        )
+        forward, backward = mean[Cost.FORWARD], mean[Cost.BACKWARD]
+        backward = max(backward, mean[Cost.HOST] - forward)
+        return PipelineEstimate(time, 0.0, count, forward, backward, (rank,))
 
     def pipeline(self, layout: Layout) -> PipelineEstimate | None:
         """The passes of a layout; None if its stages do not suit the model."""

@@ -23,7 +23,7 @@ from rehearsal.topologies.units import Bytes, Count, Seconds
 _LEAST_WORK: Count = 200  # of any prediction
 _CHECK_WORK: Count = 100
 _PER_GATHERED_LAYER = 2  # passes that a layer counts as under ZeRO-3
-_PER_PAIRED_LAYER = 3  # and where a forward and a backward pass overlap
+_PER_PAIRED_LAYER = 6  # and where a forward and a backward pass overlap
 
 
 class Check(NamedTuple):

@@ -41,6 +41,7 @@ class Cost(IntEnum):
     PARAMETERS = 6  # trainable [1]
     EXPERTS = 7  # the expert-parallel ones among them [1]
     FROZEN = 8  # [B]
+    HOST = 9  # to launch both passes [s]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -135,12 +136,9 @@ def _row(plan: Plan, layer: Layer, share: Share, pricer: Pricer) -> list[float]:
     )
     degrees = mesh.tensor, settings.expert
     element = element_bytes(plan.training.precision)
-    # The host runs ahead in one pass and catches up in the other.
-    busy = forward.busy + backward.busy
-    is_host_bound = forward.host + backward.host > busy
     return [
-        forward.host if is_host_bound else forward.busy,
-        backward.host if is_host_bound else backward.busy,
+        forward.busy,
+        backward.busy,
         pricer.items(passes.backward_weight, "backward").busy,
         forward.compute + backward.compute,
         needs.saved,
@@ -148,6 +146,7 @@ def _row(plan: Plan, layer: Layer, share: Share, pricer: Pricer) -> list[float]:
         layer_parameters(layer, *degrees, is_tied_copy=False),
         expert_parameters(layer, *degrees),
         element * sum(local_parameters(each, *degrees) for each in layer.frozen),
+        forward.host + backward.host,
         element * layer.output_elements * share.samples,
         needs.recomputed + needs.gradients,
     ]

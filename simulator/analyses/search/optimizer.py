@@ -38,8 +38,14 @@ _GAIN: Ratio = 0.995  # of the best step time: a candidate below it is always pr
 _DOUBT: Ratio = 1.06
 _NEAR_DOUBT: Ratio = 1.01
 _DOUBT_WORK: Count = 48_000
-_MAX_DOUBTS = 12
-_LONG: Count = 40_000  # work of a prediction that gets the full handicap
+_MAX_DOUBTS = 8
+_NEIGHBOUR_WORK: Count = 64_000  # for single changes that are not expected to win
+_MAX_NEIGHBOURS = 40
+_USUAL_ERROR: Ratio = 0.1  # of an estimate
+_MAY_HIDE: Ratio = 0.6  # of a neighbour's estimated data-parallel time
+_WORK_PER_SECOND = 10_000  # roughly
+_LONG_GAIN: Ratio = 0.99  # what `_GAIN` is for a long prediction
+_LONG: Count = 40_000  # work from which a prediction is long
 _HANDICAP: Ratio = 0.02  # quick predictions come first, and may rule out long ones
 _ALTERNATIVE: Ratio = 1.5  # of the best step time: a slower layout is no alternative
 _MAX_RISKY = 2
@@ -97,7 +103,7 @@ class Optimizer:
         self._base: Ratio = 1.0
         self._is_modelled = not request.plan.is_run
         self._safe: dict[Layout, Seconds] = {}
-        self._doubt_work = _DOUBT_WORK
+        self._doubt_work, self._neighbour_work = _DOUBT_WORK, _NEIGHBOUR_WORK
         self._refined: Layout | None = None
         self._limit = Limit()
         self._show: Callable[[Layout], None] = lambda _: None
@@ -120,15 +126,26 @@ class Optimizer:
         """Predict candidates until none may win, and no single change either."""
         while not self._must_stop():
             doubt = _DOUBT if self._doubt_work > 0 else _GAIN
-            if entry := self._next(self._best * doubt, self._may_win):
-                self._predict(entry, self._request.safe_memory)
-                continue
+            entry = self._next(self._best * doubt, self._may_win)
             best = min(self._safe, key=self._safe.__getitem__, default=None)
-            if best is None or best == self._refined:
+            if not entry and best and best != self._refined:
+                self._refined = best
+                self._try_single_changes(best)
+                continue
+            # Long predictions come last: the others may have ruled them out by then.
+            entry = entry or self._next(self._best * _LONG_GAIN, lambda _: True)
+            if entry is None:
                 return
-            self._refined = best
-            self._doubt_work = max(self._doubt_work, _DOUBT_WORK / 4)
-            self._add_single_changes(best)
+            if self._safe and not self._can_afford(entry):
+                self._outcome.is_complete = False
+                self._outcome.pruned["too long to predict"] += 1
+                continue
+            self._predict(entry, self._request.safe_memory)
+
+    def _can_afford(self, entry: _Entry) -> bool:
+        """Whether a prediction is expected to end within the limit."""
+        left = (self._limit.deadline - time.monotonic()) * _WORK_PER_SECOND
+        return entry.work <= min(left, self._limit.work - self._evaluator.work)
 
     def first(self, limit: Limit) -> Point | None:
         """Any layout that fits, after as little work as possible."""
@@ -169,6 +186,8 @@ class Optimizer:
 
     def _may_win(self, entry: _Entry) -> bool:
         expected = self._expected(entry)
+        if entry.work > _LONG:
+            return False
         if expected < self._best * _GAIN:
             return True
         doubt = _DOUBT if entry.distance > 2 else _NEAR_DOUBT
@@ -204,14 +223,38 @@ class Optimizer:
         self._pool.append(entry)
         return entry
 
-    def _add_single_changes(self, best: Layout) -> None:
+    def _try_single_changes(self, best: Layout) -> None:
+        """Add the neighbours of the best layout, and predict those that are close.
+
+        The overlap of data-parallel collectives is the weakest part of an estimate, so
+        a neighbour is close if it would win with most of their time hidden.
+        """
+        estimator, layouts = self._candidates.estimator, []
+        for changed in self._space.single_changes(best):
+            for layout in self._candidates.with_stages(changed):
+                self._add(layout, estimator(layout))
+                layouts.append(layout)
         by_time = best._replace(balance="time", stages=None)
         if best.stages and self._space.keeps_stages(by_time):
             # The engine breaks ties between cuts in its own way, which may be better.
-            self._add(by_time, self._candidates.estimator(best))
-        for changed in self._space.single_changes(best):
-            for layout in self._candidates.with_stages(changed):
-                self._add(layout, self._candidates.estimator(layout))
+            self._add(by_time, estimator(best))
+        neighbours, before = {*layouts, by_time}, self._best
+        while self._best == before and not self._must_stop():
+            entries = [e for e in self._pool if e.layout in neighbours]
+            entries = [e for e in entries if e.work < self._neighbour_work / 2]
+            entry = min(entries, key=self._at_best, default=None)
+            if entry is None or self._at_best(entry) > before:
+                return
+            self._pool.remove(entry)
+            if self._predict(entry, self._request.safe_memory):
+                self._neighbour_work -= max(
+                    entry.work, _NEIGHBOUR_WORK / _MAX_NEIGHBOURS
+                )
+
+    def _at_best(self, entry: _Entry) -> Seconds:
+        """A neighbour's lowest plausible step time, given the errors so far [s]."""
+        error = max(abs(entry.ratio - 1) - _USUAL_ERROR, 0.0) * entry.estimate.time
+        return self._expected(entry) - _MAY_HIDE * entry.estimate.data_parallel - error
 
     def _predict(self, entry: _Entry, memory: Bytes) -> Point | None:
         """Predict a candidate if it is valid and needs no more than `memory`."""

@@ -95,7 +95,7 @@ def pipeline_estimate(
         steady = steady + _UNEVEN_STALL * max(layout.chunks * longest - work.max(), 0.0)
     late = (run.lateness - 1) * compute
     if count == 1:
-        time = run.microbatches * float(work[0] + late[0])
+        time = run.microbatches * float(max(work[0] + late[0], ranks[0, Cost.HOST]))
     else:
         time = _time(layout, ranks, work + late, steady + late, run)
     other = (
@@ -110,12 +110,13 @@ def pipeline_estimate(
         [0, count - 1, int(other.argmax()), int(held[:, 0].argmax())]
     )
     busiest = work.argmax()
+    stretch = max(ranks[busiest, Cost.HOST] / work[busiest], 1.0)
     return PipelineEstimate(
         time,
         run.microbatches * max(float(work.max() - steady.max()), 0.0),
         run.microbatches,
-        float(forward[busiest]),
-        float(backward[busiest]),
+        float(stretch * forward[busiest]),
+        float(stretch * backward[busiest]),
         tuple(RankLoad(float(other[r]), *held[r].tolist()) for r in fullest),
     )
 
@@ -146,6 +147,7 @@ def _time(
         steady = steady + ends
     else:
         steady = np.maximum(steady + 2 * sends * run.slowdown, sends)
+    steady = np.maximum(steady, ranks[:, Cost.HOST])
     match layout.schedule:
         case "zb-h1" | "zb-auto":
             exposed = np.maximum(work - 2 * weights, forward) + run.send

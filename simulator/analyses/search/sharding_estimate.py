@@ -72,6 +72,7 @@ class ShardingEstimate:
         # Parameters of one collective.
         bucket = max(plan.synchronization.bucket / self._gradient, self._block)
         stage = total / plan.parallelism.pipeline
+        self._mean = RankLoad(0.0, stage, stage * self._expert_share)
         self._unit = min(bucket, stage) if plan.synchronization.overlap else stage
         if self._zero == 3:
             self._unit = self._block
@@ -112,8 +113,8 @@ class ShardingEstimate:
         """Time of the whole step [s]."""
         mesh, count = self._plan.parallelism, passes.microbatches
         largest = max(passes.ranks, key=lambda rank: rank.parameters)
-        reduce, across, gather, update = self._rates
-        time = passes.time + update * self._updated(largest)
+        reduce, across, gather = self._rates_on(largest)
+        time = passes.time + self._update * self._updated(largest)
         if self._zero > 1:  # passes with collectives between their layers do not pair
             time += passes.hidden
         forward, backward = passes.forward, passes.backward
@@ -135,7 +136,8 @@ class ShardingEstimate:
         else:
             hiding = forward * mesh.overlap_gather
             # With overlap, each rank starts to gather when a micro-batch reaches it.
-            chunk = self._exposed(gather, size / chunks, forward / chunks)
+            mean = self._rates_on(self._mean)[2], self._mean.parameters / chunks
+            chunk = self._exposed(*mean, forward / chunks)
             in_turn = layout.pipeline * chunk * mesh.overlap_gather
             time += max(self._exposed(gather, size, hiding), in_turn)
         reduce = max(reduce, across) if overlaps else reduce + across
@@ -147,7 +149,11 @@ class ShardingEstimate:
             hiding = layout.pipeline * (forward + backward) * overlaps
             time += (rounds - 1) * self._exposed(reduce, size, hiding, has_tail=False)
         # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
-        size = passes.ranks[0].parameters
+        size, (reduce, across, _) = (
+            passes.ranks[0].parameters,
+            self._rates_on(passes.ranks[0]),
+        )
+        reduce = max(reduce, across) if overlaps else reduce + across
         # With virtual stages, a chunk's gradients are final up to a round earlier.
         earlier = (chunks - 1) * min(layout.pipeline, count) * (backward + forward / 2)
         return time + self._exposed(
@@ -180,38 +186,48 @@ class ShardingEstimate:
         return 1 / (1 + self._pricer().profile.overlap_slowdown)
 
     @cached_property
-    def _rates(self) -> tuple[Seconds, Seconds, Seconds, Seconds]:
-        """Time per parameter: reduction, HSDP all-reduce, all-gather, update [s]."""
-        plan, rule, pricer = self._plan, self._rule, self._pricer()
-        bandwidth = (
-            pricer.profile.memory_efficiency * pricer.cluster.device.memory_bandwidth
-        )
-        update = plan_traffic(plan) / bandwidth
+    def _update(self) -> Seconds:
+        """Time of the optimizer step per parameter [s]."""
+        plan, pricer = self._plan, self._pricer()
         if plan.training.offload:
-            update = (
-                pricer.item(host_update(plan, self._unit), "step").busy / self._unit
-            )
+            return pricer.item(host_update(plan, self._unit), "step").busy / self._unit
+        bandwidth = pricer.cluster.device.memory_bandwidth
+        return plan_traffic(plan) / (pricer.profile.memory_efficiency * bandwidth)
+
+    def _rates_on(self, rank: RankLoad) -> list[Seconds]:
+        """`_rates` for a rank's mix of dense and expert parameters [s]."""
+        share = rank.experts / max(rank.parameters, 1.0)
+        return [dense + share * (expert - dense) for dense, expert in self._rates]
+
+    @cached_property
+    def _rates(self) -> list[tuple[Seconds, Seconds]]:
+        """Time per dense and per expert parameter [s].
+
+        The entries are the gradient reduction, HSDP's all-reduce and the all-gather.
+        """
+        rule, none = self._rule, (0.0, 0.0)
         unit = Gradients(self._unit, self._gradient)
-        sent = sent_bytes(plan.synchronization, unit)
+        sent = sent_bytes(self._plan.synchronization, unit)
         if rule is None:
-            reduce = self._rate("all-reduce", ("data", "expert-data"), sent)
-            return reduce, 0.0, 0.0, update
+            return [self._rate("all-reduce", ("data", "expert-data"), sent), none, none]
         axes: tuple[Axis, Axis] = ("shard", rule.expert_axis)
         pattern: Pattern = "all-reduce" if rule.sums_whole else "reduce-scatter"
-        across = 0.0
+        across = none
         if rule.copies > 1:
-            part = self._updated(RankLoad(0.0, 1.0, self._expert_share))
+            part = self._updated(self._mean) / self._mean.parameters
             message = Message("gradients", "all-reduce", "replicate", sent * part)
-            across = pricer.message_time(message) / self._unit
+            rate = self._pricer().message_time(message) / (self._unit * part)
+            across = rate / self._shards[0], rate / self._shards[1]
         gather = self._rate("all-gather", axes, self._element * self._unit)
-        return self._rate(pattern, axes, sent), across, gather, update
+        return [self._rate(pattern, axes, sent), across, gather]
 
-    def _rate(self, pattern: Pattern, axes: tuple[Axis, Axis], size: Bytes) -> Seconds:
-        """Time per parameter of a collective on dense and on expert parameters [s]."""
-        shares = 1 - self._expert_share, self._expert_share
-        messages = (
-            Message("states", pattern, axis, size * share)
-            for axis, share in zip(axes, shares, strict=True)
-            if share
+    def _rate(
+        self, pattern: Pattern, axes: tuple[Axis, Axis], size: Bytes
+    ) -> tuple[Seconds, Seconds]:
+        """Time per dense and per expert parameter of a collective of one unit [s]."""
+        price, shares = self._pricer().message_time, self._expert_share
+        dense, expert = (
+            share and price(Message("states", pattern, axis, size * share)) / share
+            for axis, share in zip(axes, (1 - shares, shares), strict=True)
         )
-        return float(sum(map(self._pricer().message_time, messages))) / self._unit
+        return float(dense) / self._unit, float(expert) / self._unit

@@ -345,8 +345,9 @@ class Space:
 
     def single_changes(self, layout: Layout) -> Iterator[Layout]:
         """Layouts with another value of one field; `stages` may need a new value."""
+        everyone = self._shard_groups(layout)[-1]
         for zero, shard in self._with_groups(layout, self._shard_groups(layout)):
-            if zero == layout.zero or layout.shard in {None, shard} or not zero:
+            if zero == layout.zero or shard in {None, layout.shard, everyone}:
                 yield layout._replace(zero=zero, shard=shard)
         layer = LayerLayout.of(layout)
         others = [
@@ -355,7 +356,7 @@ class Space:
             for value in values
             for each in self._with_value(layer, name, value)
         ]
-        was_sharded_fully = layout.shard in {None, self._shard_groups(layout)[-1]}
+        was_sharded_fully = layout.shard in {None, everyone}
         for other in dict.fromkeys([layer, *others]):
             for base in self.pipelines(other):
                 is_same = (base.pipeline, base.order) == (layout.pipeline, layout.order)
