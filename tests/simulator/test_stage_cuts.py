@@ -6,8 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from rehearsal import simulate
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.lowering.balance import balanced_sizes
+from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.prediction.step.job import prepare
 from tests.laws.small_plans import plan, step_time
 
@@ -90,3 +92,11 @@ def test_balance_by_time_needs_no_even_division():
     plan(pipeline=4, layers=16).replace(
         {"parallelism.balance": "time", "model.layers": 15}
     )
+
+
+def test_the_report_and_the_json_give_layers_per_stage():
+    even = plan(pipeline=4, layers=8).replace({"parallelism.stages": [2, 2, 2, 2]})
+    assert "layers per stage: 2\n" in text_report(simulate(even))
+    result = simulate(even.replace({"parallelism.stages": [1, 1, 1, 5]}))
+    assert result.to_json()["layers_per_stage"] == [1, 1, 1, 5]
+    assert "layers per stage: 1 (3 stages), 5\n" in text_report(result)

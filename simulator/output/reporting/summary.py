@@ -16,6 +16,7 @@ from rehearsal.simulator.output.reporting.defaults import (
 )
 from rehearsal.simulator.output.reporting.doubts import doubts
 from rehearsal.simulator.output.reporting.messages import message_name
+from rehearsal.simulator.output.reporting.stages import stage_list
 from rehearsal.simulator.output.reporting.terms import (
     PART_NAMES,
     cluster_noun,
@@ -93,6 +94,7 @@ def heading(result: Prediction) -> str:
     )
     microbatches = counted(plan.num_microbatches, "micro-batch", "micro-batches")
     recompute = "no" if mesh.recompute == "none" else mesh.recompute
+    stages = stage_list(result.job.layers_per_stage)
     details = [
         layout_text(result),
         *([f"{mesh.schedule} schedule"] if mesh.pipeline > 1 else []),
@@ -106,6 +108,7 @@ def heading(result: Prediction) -> str:
             f"  {result.job.model.name} on {devices}: {nodes}",
             f"  {parameters_text(result.job.model)}",
             "  " + ", ".join(details),
+            *([f"  layers per stage: {stages}"] if mesh.pipeline > 1 else []),
             *(f"  {described(rule)}" for rule in mesh.layers),
         ]
     )

@@ -187,6 +187,7 @@ class Prediction:
             "mfu": self.mfu,
             "hfu": self.hfu,
             "world_size": self.world_size,
+            "layers_per_stage": self.job.layers_per_stage,
             "memory_peak_bytes": self.memory_peak_bytes,
             "memory_interval_bytes": list(peak_interval(self.memory)),
             "memory_allocated_bytes": self.memory.allocated,
