@@ -30,8 +30,17 @@ OF_PROCESSES = (
 )
 
 
-# Everything in these folders belongs to `make test-slow`.
-SLOW = ("torch", "calibration/emulation", "../notebooks")
+# Everything in these folders and files belongs to `make test-slow`.
+SLOW = (
+    "torch",
+    "calibration/emulation",
+    "runs/test_systems.py",
+    "simulator/network/test_fair_rates.py",
+    "simulator/network/test_fluid_network.py",
+    "simulator/test_plan_fuzz.py",
+    "test_install.py",
+    "../notebooks",
+)
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects

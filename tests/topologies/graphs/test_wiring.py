@@ -112,7 +112,7 @@ def described(family, *failed, **parameters):
 def test_figures_are_of_what_failures_leave():
     """A ring without a cable is a line; a leaf without an uplink has half as much."""
     line = "ring of 4: diameter 3, mean path 1.67, bisection 1 × 12.5 GB/s"
-    assert f"{line}, 1 failed cable" == described("ring", (0, 1), hosts=4)
+    assert f"{line}, 1 failed link" == described("ring", (0, 1), hosts=4)
     leaves = {"leaves": 2, "hosts_per_leaf": 2, "spines": 2}
     for spine in (6, 7):
         text = described("leaf-spine", (4, spine), **leaves)
