@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.replicas.compression import (
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import SumPlace
-from rehearsal.simulator.pricing.link_fits import link_fit, node_rate
+from rehearsal.simulator.pricing.link_fits import adapter_rate, link_fit, node_rate
 from rehearsal.simulator.pricing.placement import ranks_per_node
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.catalogue import device
@@ -99,6 +99,10 @@ class Servers:
         between = 0.0
         if self.is_away:
             rate = node_rate(cluster, self.profile, is_collective=False)
+            if self.place != "host" and cluster.devices_per_node > 1:
+                # The sums are on GPUs, and one for each NIC sends through its own port.
+                senders = min(cluster.adapters_per_node, cluster.devices_per_node)
+                rate = min(rate, senders * adapter_rate(cluster.fabric, self.profile))
             # A port is busy with what others send, or with what the node itself does.
             others = cluster.num_nodes - (not self.is_dedicated)
             alone = min(1, self.servers / others)

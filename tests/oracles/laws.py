@@ -20,7 +20,7 @@ ROUNDING = 1e-9
 # Exception: workers that do not wait for each other have no common step. Their rate is
 # a mean over a few thousand steps, at whose ends exchanges are under way.
 SAMPLING = 2e-3
-FOLDED_OVERLAP, FOLDED_SERVERS, FOLDED_PLACEMENT = 0.02, 0.01, 0.1
+FOLDED_OVERLAP, FOLDED_ROUTES, FOLDED_PLACEMENT = 0.02, 0.01, 0.1
 STAR, CONVOYS = 0.02, 0.03
 TRAINING_LAWS, COLLECTIVE_LAWS = [], []
 
@@ -211,11 +211,6 @@ def shortcut_equals_full(case):
         # in different ways, their messages meet on a graph's cables at other times.
         case.exceptions["folded_placement"] = ratio
         return
-    if _has_servers_on_graph(case) and difference <= FOLDED_SERVERS * case.time:
-        # Exception: ranks have routes of different lengths to a parameter server, so
-        # their pushes end at different times, and folding waits for the last.
-        case.exceptions["folded_servers"] = ratio
-        return
     if difference <= FOLDED_OVERLAP * case.time:
         # Exception: overlapped messages slow kernels, and a folded pass knows the share
         # of its kernels but not their positions. Without that slowdown it is exact.
@@ -223,13 +218,23 @@ def shortcut_equals_full(case):
         profile = replace(short.job.profile, overlap_slowdown=0.0)
         short = simulate(case.loaded, profile=profile)
         full = simulate(case.loaded, profile=profile, is_folded=False)
-    if _differ(short.step_time_s, full.step_time_s):
+    times = short.step_time_s, full.step_time_s
+    if not _differ(*times):
+        return
+    if _has_unequal_routes(case) and not _differ(*times, FOLDED_ROUTES):
+        # Exception: where the routes of replicas differ, their messages end at
+        # different times, and folding keeps all replicas in lockstep.
+        case.exceptions["folded_routes"] = times[0] / times[1]
+    else:
         yield f"{short.step_time_s:.9g} s, but {full.step_time_s:.9g} s unfolded"
 
 
-def _has_servers_on_graph(case):
+def _has_unequal_routes(case):
+    """Whether a graph is irregular, or some ranks are nearer to a parameter server."""
+    graph = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
-    return has_servers and "cluster.network.topology" in case.plan
+    is_irregular = graph in {"wheel", "random"} or "cluster.node.topology" in case.plan
+    return is_irregular or (has_servers and graph is not None)
 
 
 def _straddles_nodes(case):
