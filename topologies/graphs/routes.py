@@ -203,7 +203,7 @@ def failed_cables(failed: Iterable[int]) -> str:
     """Number of cables that some failed links stand for.
 
     >>> failed_cables([2, 3])
-    '1 failed cable'
+    '1 failed link'
     """
     number = len({link // 2 for link in failed})
     return f"{number} failed link{'s' * (number != 1)}"

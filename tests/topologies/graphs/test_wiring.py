@@ -117,7 +117,7 @@ def test_figures_are_of_what_failures_leave():
     for spine in (6, 7):
         text = described("leaf-spine", (4, spine), **leaves)
         assert text.endswith(
-            "bisection 1 × 12.5 GB/s, oversubscription 2, 1 failed cable"
+            "bisection 1 × 12.5 GB/s, oversubscription 2, 1 failed link"
         )
 
 
