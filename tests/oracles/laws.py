@@ -155,7 +155,13 @@ def parts_within_step(case):
     for row in answer["messages"]:
         if row["bytes"] < 0:
             yield f"{row['name']} has {row['bytes']} B"
-        shares[f"{row['name']} of {row['bytes']} B alone"] = row["alone_s"] / step
+        share, keys = row["alone_s"] / step, case.settings.synchronization
+        if share > 1 and row["op"] == "push" and keys.scheme == "stale-synchronous":
+            # Exception: a worker does not wait for its push, so one can cross the
+            # network while the server adds the last, as far as the bound allows.
+            case.exceptions["pushes_in_flight"] = share
+            share /= keys.bound + 1
+        shares[f"{row['name']} of {row['bytes']} B alone"] = share
     for name in ("utilization", "waiting", "lost"):
         shares[name] = answer.get("run", {}).get(name, 0)
     for name, part in answer["memory"].items():
@@ -234,6 +240,7 @@ def _has_unequal_routes(case):
     graph = case.plan.get("cluster.network.topology")
     has_servers = case.settings.synchronization.scheme == "parameter-server"
     is_irregular = graph in {"wheel", "random"} or "cluster.node.topology" in case.plan
+    is_irregular |= case.plan.get("cluster.network.multipath") == "hashed"
     return is_irregular or (has_servers and graph is not None)
 
 
