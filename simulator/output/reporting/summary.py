@@ -93,7 +93,8 @@ def heading(result: Prediction) -> str:
         for device, count in device_counts(plan.cluster)
     )
     microbatches = counted(plan.num_microbatches, "micro-batch", "micro-batches")
-    recompute = "no" if mesh.recompute == "none" else mesh.recompute
+    modes = {"none": "no", "selective": "selective", "full": "full"}
+    recompute = modes.get(mesh.recompute, f"selective ({mesh.recompute})")
     stages = stage_list(result.job.layers_per_stage)
     details = [
         layout_text(result),
