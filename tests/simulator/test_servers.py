@@ -195,6 +195,23 @@ def test_grpc_reaches_a_quarter_of_a_fast_link_and_all_of_a_slow_one():
     assert efficiency("ethernet-25", **{"training.framework": "torch"}) > 0.9
 
 
+@pytest.mark.parametrize("topology", ["switch", "star"])
+def test_grpc_does_not_slow_the_all_reduce_inside_a_worker(topology):
+    def all_reduce_time(*, has_grpc):
+        changes = {
+            "synchronization.scheme": "asynchronous",
+            "synchronization.workers": 1,
+            "synchronization.whole_variables": has_grpc,
+            "cluster.network.topology": topology,
+        }
+        rows = simulate(plan(per_node=1, **changes)).to_json()["messages"]
+        return sum(row["alone_s"] for row in rows if row["op"] == "all-reduce")
+
+    with_grpc, without = all_reduce_time(has_grpc=True), all_reduce_time(has_grpc=False)
+    assert with_grpc == pytest.approx(without)
+    assert without > 0
+
+
 def test_every_stage_pushes_its_own_parameters_and_copies_of_none_are_summed():
     """The last of two stages has a copy of the table of words, and pushes it too."""
     result = simulate(served(pipeline=2, data=4))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -49,6 +49,8 @@ def placed_steps(
     Raises:
         Infeasible: failed links cut a worker's hosts apart.
     """
+    # A worker's own messages do not use the parameter servers' transport (gRPC).
+    cluster = replace(cluster, network=alone.build_cluster().network)
     whole = plan_place(plan.cluster, cluster, profile, seed)
     found: dict[tuple[Places, bytes], OwnStep] = {}
     steps = []
