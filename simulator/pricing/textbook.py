@@ -115,10 +115,10 @@ def candidates(
     return named
 
 
-def formula(row: Algorithm, group: Group) -> Callable[..., object]:
+def formula(row: Algorithm, group: Group, options: Options) -> Callable[..., object]:
     """Formula that prices an algorithm for a group of one plan."""
     levels = _levels(row)
-    if levels and group.num_nodes > 1:
+    if levels and _has_levels(row, group, options):
         return levels.cost
     return row.formula
 
@@ -250,7 +250,7 @@ def _time_and_steps(
     bandwidth = lane.bandwidth
     if lane.across != 1:
         bandwidth = bandwidth / _slowdown(row, lane)
-    levels, is_spread = _levels(row), group.num_nodes > 1
+    levels, is_spread = _levels(row), _has_levels(row, group, options)
     if levels and is_number(is_spread) and is_spread:
         time, steps, waits = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
         return lane.start + time, steps, lane.start + waits
@@ -283,6 +283,18 @@ def _is_long(size: Bytes) -> bool:
 def _levels(row: Algorithm) -> _Levels | None:
     """What an algorithm does between nodes, where that differs from inside."""
     return _OVER_NODES.get(row.name) if row.pattern == "all-reduce" else None
+
+
+def _has_levels(row: Algorithm, group: Group, options: Options) -> Count:
+    """Whether a group has a level inside nodes and one between them.
+
+    A hierarchical all-reduce pairs each rank with one on every other node, so it needs
+    the same number of ranks on all of them. Otherwise it runs as a flat ring.
+    """
+    is_spread = group.num_nodes > 1
+    if row.name != "hierarchical":
+        return is_spread
+    return is_spread * (options.per_node * group.num_nodes == group.num_ranks)
 
 
 def _over_nodes(

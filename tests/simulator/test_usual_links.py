@@ -48,6 +48,14 @@ def test_two_levels_send_less_out_of_a_node_than_a_ring():
     assert levels == pytest.approx(on_a_graph, rel=0.1)
 
 
+@pytest.mark.parametrize("ranks", [9, 12, 15])
+def test_hierarchical_all_reduce_on_unequally_filled_nodes_is_a_flat_ring(ranks):
+    ring = run(size=GIB, algorithm="ring", ranks=ranks, cluster=a100()).time_s
+    levels = run(size=GIB, algorithm="hierarchical", ranks=ranks, cluster=a100()).time_s
+
+    assert levels == pytest.approx(ring, rel=0.01)
+
+
 def test_small_messages_wait_for_a_library_on_links_without_a_fit():
     time = run(size="8 B", algorithm="ring", cluster=a100()).time_s
 

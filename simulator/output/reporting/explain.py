@@ -240,7 +240,8 @@ def _basis(job: Job, item: Leaf) -> _Basis:
         case pattern:
             how = job.pricer.choice(item)
             row, group = TABLE[pattern, how.algorithm], job.pricer.group(item)
-            sends = _documented(lasting if how.is_expected else formula(row, group))
+            priced_by = formula(row, group, job.pricer.allowed(item).options)
+            sends = _documented(lasting if how.is_expected else priced_by)
     time = sends.formula
     if not how.is_expected:
         time = f"{_documented(collective_time).formula}, {time}"
