@@ -274,6 +274,8 @@ def star_equals_switch(case):
         return
     if 0 < case.time - time <= STAR * case.time + _contention_of_stages(case):
         case.exceptions["staggered_stages"] = time / case.time
+    elif 0 < case.time - time <= STAR * case.time + _contention_of_gossip(case):
+        case.exceptions["staggered_gossip"] = time / case.time
     else:
         yield f"{case.time:.6g} s on the switch, x {time / case.time:.3f} on a star"
 
@@ -295,6 +297,21 @@ def _contention_of_stages(case):
         row["alone_s"] * (1 - 1 / sharing.get(row["op"], 1))
         for row in case.json["messages"]
     )
+
+
+def _contention_of_gossip(case):
+    """The most time that the switch charges for NICs that SGP workers share.
+
+    Exception: in some rounds of SGP only some workers of a node receive from another
+    node. They fall behind the others, and then use the NIC after them. The switch
+    assumes that a round's messages start together, and a star simulates when they do.
+    """
+    if case.plan.get("synchronization.exchange") != "sgp":
+        return 0.0
+    workers = case.settings.synchronization.workers or case.settings.parallelism.data
+    per_node = max(workers / case.plan["cluster.nodes"], 1)
+    sends = (row for row in case.json["messages"] if row["name"] == "parameter send")
+    return sum(row["exposed_s"] for row in sends) * (1 - 1 / per_node)
 
 
 @law(TRAINING_LAWS)
