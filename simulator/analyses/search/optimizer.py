@@ -253,6 +253,11 @@ class Optimizer:
 
     def _at_best(self, entry: _Entry) -> Seconds:
         """A neighbour's lowest plausible step time, given the errors so far [s]."""
+        best, shard = self._refined, entry.layout.shard
+        if best and best.shard and shard in {2 * best.shard, best.shard / 2}:
+            is_adjacent = entry.layout == best._replace(shard=shard)
+            if is_adjacent:  # estimates misjudge groups that begin to span nodes
+                return 0.0
         error = max(abs(entry.ratio - 1) - _USUAL_ERROR, 0.0) * entry.estimate.time
         return self._expected(entry) - _MAY_HIDE * entry.estimate.data_parallel - error
 
