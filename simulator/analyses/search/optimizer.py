@@ -48,6 +48,7 @@ _LONG_GAIN: Ratio = 0.99  # what `_GAIN` is for a long prediction
 _LONG: Count = 40_000  # work from which a prediction is long
 _HANDICAP: Ratio = 0.02  # quick predictions come first, and may rule out long ones
 _ALTERNATIVE: Ratio = 1.5  # of the best step time: a slower layout is no alternative
+_MEMORY_SAMPLES = 3  # of underestimated memory, before similar layouts are pruned
 _MAX_RISKY = 2
 _MAX_TRIES = 12  # to find one alternative or one risky layout
 
@@ -105,6 +106,8 @@ class Optimizer:
         self._safe: dict[Layout, Seconds] = {}
         self._doubt_work, self._neighbour_work = _DOUBT_WORK, _NEIGHBOUR_WORK
         self._refined: Layout | None = None
+        # Peak memory over its estimate, for layouts that keep activations alike.
+        self._memory_errors: dict[tuple[object, ...], list[Ratio]] = {}
         self._limit = Limit()
         self._show: Callable[[Layout], None] = lambda _: None
 
@@ -265,7 +268,15 @@ class Optimizer:
         """Predict a candidate if it is valid and needs no more than `memory`."""
         layout = entry.layout
         self._show(layout)
+        kind = layout.schedule, layout.pipeline, layout.zero == 3, layout.recompute
+        errors = self._memory_errors.setdefault(kind, [])
+        least = min(errors) if len(errors) >= _MEMORY_SAMPLES else 0.0
+        if least * entry.estimate.memory > MEMORY_ERROR * self._request.memory:
+            self._outcome.pruned["out of memory"] += 1
+            return None
         check = self._evaluator.check(layout)
+        if check.memory < inf:
+            errors.append(check.memory / entry.estimate.memory)
         if memory < check.memory <= self._request.memory:
             self._near_limit.append(entry)
             return None
