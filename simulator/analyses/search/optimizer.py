@@ -43,6 +43,7 @@ _NEIGHBOUR_WORK: Count = 64_000  # for single changes that are not expected to w
 _MAX_NEIGHBOURS = 40
 _USUAL_ERROR: Ratio = 0.1  # of an estimate
 _MAY_HIDE: Ratio = 0.6  # of a neighbour's estimated data-parallel time
+_LONGEST: Count = 60_000  # of one prediction, unless there is a time budget
 _WORK_PER_SECOND = 10_000  # roughly
 _LONG_GAIN: Ratio = 0.99  # what `_GAIN` is for a long prediction
 _LONG: Count = 40_000  # work from which a prediction is long
@@ -148,6 +149,8 @@ class Optimizer:
     def _can_afford(self, entry: _Entry) -> bool:
         """Whether a prediction is expected to end within the limit."""
         left = (self._limit.deadline - time.monotonic()) * _WORK_PER_SECOND
+        if not self._request.budget:
+            left = _LONGEST
         return entry.work <= min(left, self._limit.work - self._evaluator.work)
 
     def first(self, limit: Limit) -> Point | None:
