@@ -23,6 +23,7 @@ from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.request import Request
 from rehearsal.simulator.analyses.search.space import Space
 from rehearsal.simulator.prediction.sweeping.points import Point
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 NUM_ALTERNATIVES = 3
@@ -295,7 +296,11 @@ class Optimizer:
         self._outcome.points[layout] = point
         if is_safe(point, self._request):
             self._safe[layout] = step_time(point)
-        ratio = step_time(point) / entry.estimate.time
+        self._correct(layout, step_time(point) / entry.estimate.time)
+        return point
+
+    def _correct(self, layout: Layout, ratio: Ratio) -> None:
+        """Correct the candidates by a layout's prediction over its estimate."""
         self._ratios.append((layout, ratio))
         by_formula: dict[tuple[bool, ...], list[Ratio]] = {}
         for other, each in self._ratios:
@@ -306,7 +311,6 @@ class Optimizer:
             self._base = min(self._base, 1.0)
         for waiting in (*self._pool, *self._near_limit):
             _learn(waiting, layout, ratio)
-        return point
 
     def _find_alternatives(self) -> None:
         """Predict the best of other families, until the fastest few are known."""
@@ -340,7 +344,11 @@ def _is_alternative(known: set[tuple[int, ...]], entry: _Entry) -> bool:
 
 def _formula(layout: Layout) -> tuple[bool, ...]:
     """Layouts that differ in this are estimated by different closed forms."""
-    return layout.pipeline > 1, layout.schedule == "dualpipe", layout.zero == 3
+    has_parts = SCHEDULES[layout.schedule].has_parts
+    return (
+        *(layout.pipeline > 1, has_parts, layout.schedule == "dualpipe"),
+        *(layout.zero == 3, has_parts and layout.zero == 2),
+    )
 
 
 def _typical(ratios: list[Ratio]) -> Ratio:
