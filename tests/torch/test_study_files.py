@@ -113,7 +113,7 @@ def test_update_keeps_pending_rows_and_unknown_keys(tmp_path, plans):
         ("[[row]\n", "line 1"),
         ('[model]\nname = "gpt2"\n', "no [[row]]"),
         ("format = 99\n" + row({}), "format is 99"),
-        (row({}) + "[[row]]\nsteps_s = [1.0]\n", "row 2: no key 'name'"),
+        (row({}) + "[[row]]\nsteps_s = [1.0]\n", "row 2: missing key 'name'"),
     ],
 )
 def test_an_unreadable_file_is_refused_and_kept(tmp_path, runs, capsys, text, problem):
