@@ -3,7 +3,8 @@
 The closed forms give every rank the bandwidth of a ring, which leaves each node once.
 Most other algorithms send from all ranks of a node at once, so these share its NICs.
 
-Limits: ranks fill nodes in order; rounds do not overlap.
+Limits: ranks fill nodes in order; rounds do not overlap. The uneven rounds of a
+pairwise all-to-all do not contend with those of other groups for a single NIC.
 """
 
 from __future__ import annotations
@@ -47,17 +48,20 @@ class _Load(NamedTuple):
         port: of the busiest rank, to or from anywhere [1].
         nic: of the busiest NIC, to or from other nodes [1].
         node: of the busiest node, to or from other nodes [1].
+        root: of the busiest rank, to or from other nodes; 0 if all send alike [1].
     """
 
     port: Ratio
     nic: Ratio
     node: Ratio
+    root: Ratio = 0.0
 
 
 def nic_time(row: Algorithm, size: Bytes, group: Group, options: Options) -> Seconds:
     """Time of all rounds at their bottlenecks, without latency; 0 if already priced.
 
-    T = S · Σ over rounds of max(port / fabric, NIC / its rate, node / all NICs)
+    T = S · Σ over rounds of max(port / fabric, NIC / its rate, node / all NICs,
+    root / its share of a NIC beside the roots of other groups)
 
     Args:
         row: the algorithm.
@@ -68,8 +72,9 @@ def nic_time(row: Algorithm, size: Bytes, group: Group, options: Options) -> Sec
     is_levelled = (row.pattern, row.name) == ("all-reduce", "hierarchical")
     if group.nics is None or row.name in _NODE_AWARE or is_levelled:
         return 0.0
-    node, rank, adapters, fabric, _ = group.nics
-    values = (group.num_ranks, group.num_nodes, node, rank, adapters, fabric)
+    node, rank, adapters, fabric, _, lockstep = group.nics
+    root = rank if row.pattern == "all-to-all" else lockstep
+    values = (group.num_ranks, group.num_nodes, node, rank, adapters, fabric, root)
     if all(map(is_number, values)):
         return size * _per_byte(row, options, *values)
     import numpy as np  # noqa: PLC0415 - only batches of plans need it
@@ -88,6 +93,7 @@ def _per_byte(  # noqa: PLR0913, PLR0917 - flat, so that it can be vectorized
     rank: BytesPerSecond,
     adapters: Count,
     fabric: BytesPerSecond,
+    root: BytesPerSecond,
 ) -> float:
     if not 1 < num_nodes < num_ranks:
         return 0.0
@@ -95,7 +101,7 @@ def _per_byte(  # noqa: PLR0913, PLR0917 - flat, so that it can be vectorized
     per_nic = min(ceil(per_node / adapters), per_node)
     options = replace(options, per_node=int(options.per_node))
     return sum(
-        max(load.port / fabric, load.nic / rank, load.node / node)
+        max(load.port / fabric, load.nic / rank, load.node / node, load.root / root)
         for load in _loads(row, int(num_ranks), per_node, per_nic, options)
     )
 
@@ -130,12 +136,13 @@ def _counted(
     loads = []
     for sender, receiver, size, count in row.rounds(num_ranks, 1.0, options):
         crossing = size * (sender // per_node != receiver // per_node)
+        ports = (1, size), (per_nic, crossing), (per_node, crossing), (1, crossing)
         busiest = (
             max(
                 float(np.bincount(_port(end, unit, per_node), amount).max(initial=0.0))
                 for end in (sender, receiver)
             )
-            for unit, amount in ((1, size), (per_nic, crossing), (per_node, crossing))
+            for unit, amount in ports
         )
         loads.append(_Load(*(count * load for load in busiest)))
     return tuple(loads)

@@ -119,6 +119,7 @@ class Nics(NamedTuple):
         adapters: NICs that are the group's [1].
         fabric: what a rank sends inside the node, to those NICs as well [B/s].
         transfer: for one point-to-point message, while all groups send theirs [B/s].
+        lockstep: for one rank, while the same rank of every group sends [B/s].
     """
 
     node: BytesPerSecond
@@ -126,6 +127,7 @@ class Nics(NamedTuple):
     adapters: Count
     fabric: BytesPerSecond
     transfer: BytesPerSecond
+    lockstep: BytesPerSecond
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,10 +238,13 @@ def spread_group(
                 lanes.append(_lane(fit, hop, rate, name, crosses, hosts))
     nic = long_rate(network, cluster.network)
     own = minimum(carried[0], _own_nics(cluster) * nic)
-    transfer = own
-    if axis == "context":  # the senders of all rings through a node are adjacent GPUs
+    lockstep = own
+    if axis not in _TRANSFERS and axis != "model":
+        # The same ranks of all groups on a node are adjacent GPUs.
         senders = minimum(degrees.placed(axis).stride, per_node)
-        transfer = minimum(own, _nearest_nics(cluster, senders) * nic)
+        lockstep = minimum(own, _nearest_nics(cluster, senders) * nic)
+    transfer = lockstep if axis == "context" else own
+    nics = Nics(carried[0], own, adapters, inside, transfer, lockstep)
     return Group(
         size,
         where(crosses, network.start, fabric.start),
@@ -252,7 +257,7 @@ def spread_group(
         place_of(cluster, size, num_nodes, adapters, carried[0]),
         tuple(lanes),
         cluster.backend,
-        Nics(carried[0], own, adapters, inside, transfer) if is_between else None,
+        nics if is_between else None,
     )
 
 
