@@ -7,6 +7,7 @@ prediction. Every exception to a law is marked "Exception:" and states its reaso
 import math
 import tomllib
 import traceback
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -155,13 +156,7 @@ def parts_within_step(case):
     for row in answer["messages"]:
         if row["bytes"] < 0:
             yield f"{row['name']} has {row['bytes']} B"
-        share, keys = row["alone_s"] / step, case.settings.synchronization
-        if share > 1 and row["op"] == "push" and keys.scheme == "stale-synchronous":
-            # Exception: a worker does not wait for its push, so one can cross the
-            # network while the server adds the last, as far as the bound allows.
-            case.exceptions["pushes_in_flight"] = share
-            share /= keys.bound + 1
-        shares[f"{row['name']} of {row['bytes']} B alone"] = share
+        shares[f"{row['name']} of {row['bytes']} B alone"] = _share_alone(case, row)
     for name in ("utilization", "waiting", "lost"):
         shares[name] = answer.get("run", {}).get(name, 0)
     for name, part in answer["memory"].items():
@@ -169,6 +164,29 @@ def parts_within_step(case):
     for name, share in shares.items():
         if not -1e-6 <= share <= 1 + 1e-6:
             yield f"{name} is {share:.6g} of the whole"
+
+
+def _share_alone(case, row):
+    """Share of the step that the messages of a row need on idle links."""
+    share, keys = row["alone_s"] / case.time, case.settings.synchronization
+    if share > 1 and row["op"] == "push" and keys.scheme == "stale-synchronous":
+        # Exception: a worker does not wait for its push, so one can cross the
+        # network while the server adds the last, as far as the bound allows.
+        case.exceptions["pushes_in_flight"] = share
+        share /= keys.bound + 1
+    elif share > 1 and row["op"] == "send" and keys.scheme == "gossip":
+        # Exception: a host with several cables receives from as many neighbours
+        # at once, and the row adds up their times.
+        case.exceptions["parallel_cables"] = share
+        share /= _cables_per_host(case)
+    return share
+
+
+def _cables_per_host(case):
+    """The most cables that a run uses into one host; 1 on a switch."""
+    links = case.json["run"].get("by_link", {}).get("link", ())
+    ends = Counter(link.split(" → ")[-1] for link in set(links))
+    return max((n for end, n in ends.items() if end.startswith("host")), default=1)
 
 
 @law(TRAINING_LAWS)
@@ -188,6 +206,12 @@ def more_micro_batches(case):
         # Exception: workers that queue at a saturated server bunch up, and its NIC
         # idles while they all compute. Longer steps can spread them out again.
         case.exceptions["convoys"] = more.time / case.time
+    elif mesh.schedule == "zb-auto" and not _is_below(
+        more.time, case.changed({"parallelism.schedule": "zb-h1"}).time
+    ):
+        # Exception: the search ranks schedules without blocking sends and gradient
+        # synchronization, so it can pass over a faster ZB-H1. The law holds for that.
+        case.exceptions["searched_schedule"] = more.time / case.time
     else:
         yield f"{case.time:.6g} s, but {more.time:.6g} s with batch.global = {samples}"
 
@@ -274,6 +298,8 @@ def star_equals_switch(case):
         return
     if 0 < case.time - time <= STAR * case.time + _contention_of_stages(case):
         case.exceptions["staggered_stages"] = time / case.time
+    elif 0 < case.time - time <= STAR * case.time + _pushes_in_turn(case, star):
+        case.exceptions["stages_push_in_turn"] = time / case.time
     elif 0 < case.time - time <= STAR * case.time + _contention_of_gossip(case):
         case.exceptions["staggered_gossip"] = time / case.time
     else:
@@ -297,6 +323,22 @@ def _contention_of_stages(case):
         row["alone_s"] * (1 - 1 / sharing.get(row["op"], 1))
         for row in case.json["messages"]
     )
+
+
+def _pushes_in_turn(case, star):
+    """The time that the switch adds to the pushes and pulls of all stages together.
+
+    Exception: as above, but each stage's push delays the next stage, so the critical
+    path has the assumed contention of all stages, and not that of the mean GPU.
+    """
+    if is_collective(case.plan):
+        return 0.0
+    stages = case.settings.parallelism.pipeline
+    shared, alone = (
+        sum(m["alone_s"] for m in each.json["messages"] if m["op"] in {"push", "pull"})
+        for each in (case, star)
+    )
+    return stages * (shared - alone) if alone < shared <= stages * alone else 0.0
 
 
 def _contention_of_gossip(case):

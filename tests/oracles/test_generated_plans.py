@@ -16,7 +16,7 @@ from tests.oracles.product import is_collective
 SEEDS, CHUNK = 400, 50
 FAILED_ONCE = [979, 6955, 7614, 7830, 8208, 8709, 9385, 13440, 13499, 13609]
 FAILED_ONCE += [13652, 13944, 14429, 14799, 15788, 15850, 16266, 16420]
-FAILED_ONCE += [3427, 3796, 16296, 16816]
+FAILED_ONCE += [3427, 3796, 16296, 16816, 4247, 11265, 11385, 11415]
 PUBLIC = {
     "rehearsal.Plan",
     "rehearsal.PlanError",
