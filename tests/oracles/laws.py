@@ -179,6 +179,11 @@ def _share_alone(case, row):
         # at once, and the row adds up their times.
         case.exceptions["parallel_cables"] = share
         share /= _cables_per_host(case)
+        if share > 1 and case.plan["cluster.network.link"].startswith("ethernet"):
+            # Exception: one TCP connection does not fill a node's NICs, and a worker
+            # has one to each neighbour. Each message must still fit into the step.
+            case.exceptions["parallel_connections"] = share
+            share = row["each_s"] / case.time
     return share
 
 
