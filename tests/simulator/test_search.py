@@ -6,7 +6,10 @@ import pytest
 
 from benchmarks import search_quality
 from rehearsal import Plan, search
+from rehearsal.calibration.score_files.files import read_score_files
+from rehearsal.calibration.scoring.score import row_plan
 from rehearsal.simulator.analyses.search import optimizer, search_machines, searching
+from rehearsal.simulator.analyses.search.job import Job
 from rehearsal.simulator.analyses.search.layout import KEYS, Layout
 from rehearsal.simulator.api import simulate as predict
 from rehearsal.simulator.errors import PlanError
@@ -304,3 +307,14 @@ def test_a_plan_on_one_gpu_is_searched():
     best = search(given, fresh=True).best
     assert best.world_size == 1
     assert predict(best).step_time_s < predict(given).step_time_s
+
+
+def test_a_micro_batch_size_beyond_those_that_need_a_pipeline_is_found():
+    # 39 samples per GPU: the divisors of the batch between 13 and 39 need a pipeline.
+    path = search_quality.PUBLISHED / "mlperf-resnet50-first.toml"
+    (file,) = read_score_files([path])
+    plans = (row_plan(file, row) for row in file.rows)
+    published = max(plans, key=lambda each: each.world_size)
+    assert published.batch.micro == 39
+    best = search(Job(published, "withheld")).best
+    assert predict(best).step_time_s <= predict(published).step_time_s

@@ -208,6 +208,19 @@ class Space:
             if self.pipelines(layer._replace(recompute=mode)):
                 yield layer._replace(recompute=mode)
         yield from self._completed(layer)
+        yield from self._multiples(layer)
+
+    def _multiples(self, layer: LayerLayout) -> Iterator[LayerLayout]:
+        """Layouts whose micro-batch is larger by a prime factor.
+
+        The next larger size may divide the batch only under a deep pipeline. With 39
+        samples per GPU, a walk would go from 13 to 16 and stop before it reaches 39.
+        """
+        for micro in self._values["micro"]:
+            factor, rest = divmod(micro, layer.micro)
+            larger = layer._replace(micro=micro)
+            if not rest and len(divisors(factor)) == 2 and self.pipelines(larger):
+                yield larger
 
     def _step(self, layer: LayerLayout, move: dict[str, int]) -> list[LayerLayout]:
         """The nearest usable layout in a direction, if there is one."""
