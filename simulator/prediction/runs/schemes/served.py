@@ -42,7 +42,9 @@ class Served(Scheme):
         up, down = self.push_bytes, setting.parameter_bytes
 
         def servers(run: Run) -> Servers:
-            return Servers(run.clock, setting, push=Push(up))
+            # Servers only add what workers with their own optimizer push.
+            steps = not self.has_optimizer
+            return Servers(run.clock, setting, has_optimizer=steps, push=Push(up))
 
         push = served_time(
             setting,
