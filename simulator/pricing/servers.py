@@ -97,7 +97,7 @@ class Servers:
         """
         cluster = self.cluster
         between = 0.0
-        if self.is_away:
+        if self.is_away and not self._is_local(rank):
             rate = node_rate(cluster, self.profile, is_collective=False)
             if self.place != "host" and cluster.devices_per_node > 1:
                 # The sums are on GPUs, and one for each NIC sends through its own port.
@@ -137,6 +137,15 @@ class Servers:
             "pull": tuple(self.element * count for count in pulled),
         }
         return replace(self, stages=sizes)
+
+    def _is_local(self, rank: int) -> bool:
+        """Whether a whole pipeline stage is on node 0, with the only server."""
+        return (
+            len(self.held) == 1
+            and not self.is_dedicated
+            and not self.degrees.has_near_stages
+            and (rank + 1) * self.degrees.plane <= self.cluster.devices_per_node
+        )
 
     def _busy(self, pattern: str, rank: int) -> Ratio:
         """What ranks send on average while one sends all it has, over that [1]."""
