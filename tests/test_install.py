@@ -154,6 +154,7 @@ def test_an_install_without_links_predicts_from_another_folder(
     home = checkout if source == "editable" else environment
     program = f"""
 import pathlib, rehearsal, simulator
+import calibration.scoring
 from rehearsal.simulator import api
 assert pathlib.Path(api.__file__).is_relative_to({str(home)!r}), api.__file__
 assert simulator.simulate is rehearsal.simulate
