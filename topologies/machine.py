@@ -15,6 +15,7 @@ Limits: which adapter a message leaves by does not depend on where it goes.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cache
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -168,6 +169,7 @@ def _by_adapter(
     return Routes(start, used % num_links, fraction, latency)
 
 
+@cache
 def alone() -> Wiring:
     """Network of a machine of one node: a host without links."""
     return Wiring(network=wired("one node", 1, []))

@@ -89,26 +89,21 @@ def build_machine(
     """
     if not has_graph(cluster):
         return None
-    # What a file says may change between two calls.
-    is_read = cluster.topology_file or (cluster.network and cluster.network.file)
-    build_it = _machine.__wrapped__ if is_read else _machine
-    has_others = has_others or bool(cluster.background)
-    return build_it(cluster, rates or sheet_rates(cluster), seed, has_others)
-
-
-@lru_cache(maxsize=4)
-def _machine(
-    cluster: ClusterSection, rates: Rates, seed: int, has_others: bool
-) -> Machine | Wiring:
-    """Graph of a plan's devices; the same object for equal hardware."""
+    rates = rates or sheet_rates(cluster)
     wiring = build_wiring(cluster, rates, seed=seed)
     network = cluster.network
     is_whole = cluster.node is None and cluster.devices_per_node == 1
     if is_whole or (network and network.topology == _RAILS):
         return wiring
     node = _build_node(cluster, rates, _ports(wiring.network))
-    num_nodes = 0 if has_others else cluster.nodes
-    return Machine(wiring=wiring, node=node, num_nodes=num_nodes)
+    num_nodes = 0 if has_others or cluster.background else cluster.nodes
+    return _known_machine(wiring=wiring, node=node, num_nodes=num_nodes)
+
+
+# Routes and ring orders are cached by the identity of the graph, so equal hardware must
+# give the same object. Each cache is keyed only by what its graph depends on: a plan
+# with another GPU or layout keeps the network, one with another network the node.
+_known_machine = lru_cache(maxsize=4)(Machine)
 
 
 def build_wiring(
@@ -130,6 +125,11 @@ def build_wiring(
     if section is None or cluster.nodes < 2:
         return alone()
     network = build_network(cluster, section, rates or sheet_rates(cluster))
+    return _wiring(network, section, seed)
+
+
+@lru_cache(maxsize=8)
+def _wiring(network: Network, section: NetworkSection, seed: int) -> Wiring:
     factors = {
         link: cable.factor
         for cable in section.degraded
@@ -158,13 +158,6 @@ def build_network(
     Raises:
         GraphError: the parameters make no network.
     """
-    # What a file says may change between two calls.
-    build_it = _built if section.file is None else _built.__wrapped__
-    return build_it(cluster, section, rates)
-
-
-@lru_cache(maxsize=8)
-def _built(cluster: ClusterSection, section: NetworkSection, rates: Rates) -> Network:
     family = family_of(section)
     width = rates.network * section.adapters_per_node
     if family == "switch":
@@ -178,9 +171,12 @@ def _built(cluster: ClusterSection, section: NetworkSection, rates: Rates) -> Ne
         width /= cluster.devices_per_node
     elif family in _BY_HOSTS:
         takes["hosts"] = cluster.nodes
-    return build(family, bandwidth=width, latency=section.hop_latency, **takes)
+    # A file may change between two calls.
+    build_it = build if family == "file" else _known_network
+    return build_it(family, bandwidth=width, latency=section.hop_latency, **takes)
 
 
+_known_network = lru_cache(maxsize=8)(build)
 _BY_HOSTS = frozenset({"ring", "wheel", "random", "random-regular", "star", "full"})
 
 

@@ -138,3 +138,38 @@ def test_what_a_schedule_says_of_messages_beside_kernels_is_true_of_its_times(ra
     times = graph, alone.ready, alone.ready, alone.end
     by_times = are_beside(*times, pace._replace(is_in_turn=False))
     assert are_beside(*times, pace) == by_times
+
+
+def on_a_leaf_spine(**changes):
+    network = {"topology": "leaf-spine", "leaves": 4, "spines": 2}
+    network |= {"link": "infiniband-ndr", "adapters_per_node": 8}
+    tables = {
+        "model": {"name": "gpt2"},
+        "batch": {"global": 256, "micro": 1},
+        "cluster": {"device": "h100", "nodes": 16, "network": network},
+    }
+    return Plan.from_mapping(tables).replace(changes)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"batch.micro": 2}, {"parallelism.zero": 1}, {"cluster.device": "h200"}],
+    ids=str,
+)
+def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
+    first, second = (
+        prepare(plan).routed.builder
+        for plan in (on_a_leaf_spine(), on_a_leaf_spine(**changes))
+    )
+    assert second.router.wiring is first.router.wiring
+    assert second.rings.orders
+    for nodes, order in second.rings.orders.items():
+        assert order is first.rings.orders[nodes]
+
+
+def test_another_link_makes_another_graph():
+    slow, fast = (
+        prepare(on_a_leaf_spine(**{"cluster.network.link": link})).routed.builder
+        for link in ("infiniband-hdr", "infiniband-ndr")
+    )
+    assert slow.router.wiring.bandwidth.max() < fast.router.wiring.bandwidth.min()

@@ -9,6 +9,9 @@ compared with the given one, which is kept unless one is better: by number; alon
 snake through a grid; to the nearest host not yet visited; node by node where there are
 several devices in each. Up to 64 hosts the best of these is improved by 2-opt, which
 turns a part of the ring around wherever that helps. That is no proof of the best.
+
+A healthy Clos network needs no search: a ring in the order of host numbers enters and
+leaves each leaf and each pod once, which is the least that any ring can do.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from rehearsal.simulator.engines.network.ring_search import (
 )
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.arrays import Integers, grouped
+from rehearsal.topologies.graphs.layouts import Tiers
 from rehearsal.topologies.graphs.network import Network
 from rehearsal.topologies.graphs.paths import distances, moves
 from rehearsal.topologies.graphs.wiring import Wiring
@@ -78,13 +82,19 @@ def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
         router: links and routes; of a `Wiring` or `Machine` the shape is used too.
         hosts: endpoints that take part, each once, in the order to beat.
     """
+    return _best_order(router, tuple(hosts))
+
+
+@lru_cache(maxsize=256)
+def _best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
+    """Kept for other plans on the same graph, such as the layouts of a search."""
     ring = np.array(hosts, np.int64)
     if len(ring) <= MAX_EXACT:
         order = _searched(Search(router, hosts), ())
     else:
         suited = (np.arange(len(ring)), *_suited(router, ring))
         orders = np.array(list({each.tobytes(): each for each in suited}.values()))
-        if len(ring) <= MAX_SEARCHED:
+        if len(ring) <= MAX_SEARCHED and not _is_healthy_clos(router):
             order = _searched(Search(router, hosts), tuple(map(tuple, orders.tolist())))
         else:
             order = orders[
@@ -96,6 +106,20 @@ def best_ring_order(router: Router, hosts: Sequence[int]) -> RingOrder:
         load=load,
         given_load=given_load,
         is_exact=len(ring) <= MAX_EXACT,
+    )
+
+
+def _is_healthy_clos(router: Router) -> bool:
+    """Whether the graph acts as a tree of switches, inside nodes and between them."""
+    if isinstance(router, Machine):
+        node = router.node.network
+        is_star = node.num_switches == 1 and node.num_links == 2 * node.num_hosts
+        return is_star and _is_healthy_clos(router.wiring)
+    return (
+        isinstance(router, Wiring)
+        and isinstance(router.network.layout, Tiers)
+        and router.spread == "split"
+        and not (router.failed or router.network.slowed)
     )
 
 

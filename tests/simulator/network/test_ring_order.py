@@ -13,6 +13,7 @@ from rehearsal.simulator.engines.network.ring_order import (
     ring_load,
     snake,
 )
+from rehearsal.simulator.engines.network.ring_search import Search
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.families import build_node
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
@@ -186,3 +187,27 @@ def test_some_devices_of_some_nodes_are_ordered_too():
     best = best_ring_order(machine, some)
     assert sorted(some) == sorted(best.hosts)
     assert best.load == 1.0 < best.given_load
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("devices", [1, 4])
+@pytest.mark.parametrize(
+    ("family", "parameters"),
+    [
+        ("fat-tree", {"k": 6}),
+        ("leaf-spine", {"leaves": 6, "spines": 2, "hosts_per_leaf": 5}),
+    ],
+)
+def test_a_search_finds_no_better_ring_on_a_healthy_clos(
+    family, parameters, devices, seed
+):
+    router = wiring_of(family, **parameters)
+    if devices > 1:
+        node = build_node("switch", devices=devices, adapters=2, **ENDS)
+        router = Machine(wiring=router, node=node)
+    hosts = shuffled(router.num_endpoints, seed)[:20]
+    order = np.array([hosts.index(h) for h in best_ring_order(router, hosts).hosts])
+    search = Search(router, hosts)
+    searched = search.improved(np.concatenate([order[None], search.nearest()]))
+    for ours, theirs in search.costs(np.stack([order, searched])):
+        assert ours == pytest.approx(theirs)
