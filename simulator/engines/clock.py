@@ -19,6 +19,11 @@ class Clock(simpy.Environment):
     `timeout(delay).callbacks.append(lambda _: then(value))` does, in half the time.
     """
 
+    def __init__(self, initial_time: Seconds = 0) -> None:
+        super().__init__(initial_time)
+        # SimPy binds these once per environment, but in a subclass on every call.
+        vars(self).update(timeout=self.timeout, event=self.event, process=self.process)
+
     def call(self, delay: Seconds, then: Callable[[Any], None], value: Any) -> None:
         """Call a function after a delay, behind the events already due by then."""
         self.call_at(self._now + delay, then, value)

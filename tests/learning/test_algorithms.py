@@ -4,13 +4,15 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.analyses.learning.batches import Batches
-from rehearsal.simulator.analyses.learning.learn import recorded
+from rehearsal.simulator.analyses.learning.learn import learn, recorded
 from rehearsal.simulator.analyses.learning.optimizers import lbfgs
 from rehearsal.simulator.analyses.learning.problems.digits import Digits
 from rehearsal.simulator.analyses.learning.problems.quadratic import Quadratic
+from rehearsal.simulator.analyses.learning.problems.table import PROBLEMS
+from rehearsal.simulator.analyses.learning.replay import replay
 from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS
 from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, History
 from tests.learning.conftest import USUAL
 
 
@@ -115,7 +117,8 @@ def test_gossip_beside_a_step_adds_the_gradient_of_what_was_sent(begun):
     changes = {"exchange": "sgp", "neighbors": "ring", "prefetch": 1}
     gossip, happenings = begun("gossip", **changes)
     for model in gossip._models:
-        model._task.problem.gradient = lambda parameters, _: 1.0 * parameters
+        problem = model._task.problem
+        problem.gradient = problem.gradients = lambda parameters, _: 1.0 * parameters
         model._optimizer = lambda gradient: gradient / 2
     gossip.held = [
         held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)
@@ -140,20 +143,92 @@ def test_ad_psgd_keeps_updates_made_during_an_exchange(begun):
     assert second.parameters == pytest.approx(2.0)
 
 
+FAST = "infiniband-edr"
+CPU_SERVERS = {"dedicated_servers": True, "servers": 3, "server_device": "xeon-e5-2670"}
+UNEVEN = {"cluster__jitter": 0.3, "training__optimizer": "adam"}
+
+
 @pytest.mark.parametrize(
-    "scheme", ["all-reduce", "backup-workers", "downpour", "stale-synchronous"]
+    ("scheme", "changes"),
+    [
+        *((name, {}) for name in ("all-reduce", "backup-workers", "downpour")),
+        ("downpour", {"n_push": 2, "n_fetch": 3}),
+        ("stale-synchronous", {"bound": 2}),
+        ("sandblaster", {"portions": 8, "n_push": 2, "batch__micro": 8}),
+        ("project-adam", {"n_push": 2, **CPU_SERVERS}),
+        ("elastic-averaging", {"period": 4, "prefetch": 2}),
+        ("elastic-averaging", {"period": 4, "prefetch": 2, "centre": "neighbors"}),
+        ("local-sgd", {"period": 2, "groups": 2, "global_period": 2}),
+        ("diloco", {"period": 4, "fragments": 2, "overlap_steps": 1}),
+        ("asynchronous-diloco", {"period": 3, "dynamic_steps": True}),
+        ("gossip", {}),
+        ("gossip", {"exchange": "sgp", "prefetch": 1}),
+        ("gossip", {"exchange": "ad-psgd"}),
+    ],
 )
-def test_stacked_gradients_equal_those_computed_one_by_one(plan_of, scheme):
+def test_prefetched_steps_equal_those_computed_one_by_one(plan_of, scheme, changes):
+    stacks = []
+
+    class Stacked(Digits):
+        def gradients(self, parameters, samples):
+            stacks.append(len(samples))
+            return self.gradient(parameters, samples)
+
     class OneByOne(Digits):
         gradients = None
 
-    setting = recorded(plan_of(scheme), batches=12, seed=0)
-    shared = []
-    for problem in (Digits(0), OneByOne(0)):
-        parts = Batches(problem.samples, 64, setting.steps_per_batch, 0)
-        algorithm = ALGORITHMS[scheme](Task(setting, problem, parts, 0.3, USUAL))
-        for event in setting.history.happenings:
-            algorithm.happen(event)
-        shared.append(algorithm.shared - problem.start)
-    assert np.abs(shared[0]).max() > 0.01
-    assert shared[0] == pytest.approx(shared[1], abs=1e-12)
+    setting = recorded(plan_of(scheme, **changes, **UNEVEN), batches=12, seed=0)
+    parts = Batches(Digits(0).samples, 64, setting.steps_per_batch, 0)
+    tasks = [Task(setting, kind(0), parts, 0.3, USUAL) for kind in (Stacked, OneByOne)]
+    fast, slow = (ALGORITHMS[scheme](task) for task in tasks)
+    replay(setting.history, fast, tasks[0])
+    for event in setting.history.happenings:
+        slow.happen(event)
+    assert max(stacks) > 2
+    assert np.abs(slow.shared - tasks[1].problem.start).max() > 0.01
+    assert fast.shared == pytest.approx(slow.shared, abs=1e-9)
+
+
+@pytest.mark.parametrize("name", PROBLEMS)
+def test_a_stack_of_gradients_has_the_gradient_of_each_row(name):
+    problem, rng = PROBLEMS[name](0), np.random.default_rng(0)
+    parameters = problem.start + rng.normal(0, 0.1, (3, len(problem.start)))
+    samples = rng.integers(problem.samples, size=(3, 300))
+    each = list(map(problem.gradient, parameters, samples))
+    assert problem.gradients(parameters, samples) == pytest.approx(np.array(each))
+
+
+def test_the_best_rate_has_its_whole_curve_in_any_order_of_rates(plan_of):
+    plan, rates = plan_of("all-reduce"), [0.3, 1.0, 0.1]
+    alone, *raced = (
+        learn(plan, problem="quadratic", rates=each, target=0.1, batches=60).plans[0]
+        for each in ([1.0], rates, rates[::-1])
+    )
+    for found in raced:
+        assert found.curve.points == alone.curve.points
+        stopped = dict(found.others)[0.3]
+        assert stopped.points[-1].time == alone.curve.reaches(0.1).time
+
+
+@pytest.mark.parametrize(
+    ("scheme", "changes"),
+    [
+        ("all-reduce", {}),
+        ("downpour", {"n_push": 2, "n_fetch": 3, "cluster__network__link": FAST}),
+        ("asynchronous", {"cluster__network__link": FAST}),
+        ("stale-synchronous", {"bound": 0}),
+    ],
+)
+def test_an_extrapolated_history_equals_the_simulated_one(
+    plan_of, monkeypatch, scheme, changes
+):
+    plan = plan_of(scheme, **changes)
+    fast = recorded(plan, batches=150, seed=0).history
+    assert fast._skipped[1] > 30
+    monkeypatch.setattr(History, "extrapolate", lambda *_: None)
+    slow = recorded(plan, batches=150, seed=0).history
+    assert [each[1:] for each in fast.happenings] == [
+        each[1:] for each in slow.happenings
+    ]
+    times = [each.time for each in slow.happenings]
+    assert [each.time for each in fast.happenings] == pytest.approx(times)

@@ -35,7 +35,7 @@ class Learnt:
         workers: that compute gradients [1].
         rate: the best of those that were tried.
         curve: at these.
-        others: every rate that was tried, with its curve; it ends where a better one
+        others: every rate that was tried, with its curve; it ends where the best one
             has reached the target.
     """
 

@@ -54,6 +54,10 @@ class Curve:
         """First point whose loss is no higher than a target, None if there is none."""
         return next((point for point in self.points if point.loss <= target), None)
 
+    def holds(self, target: float) -> bool:
+        """Whether the run ends with a loss no higher than a target."""
+        return self.diverged_at is None and self.final_loss <= target
+
     def loss_at(self, time: Seconds) -> float:
         """Loss of the last point before some moment [1]."""
         place = bisect_right(self.points, time, key=lambda point: point.time)

@@ -14,7 +14,7 @@ from rehearsal.simulator.analyses.learning.comparison import Learning, Learnt
 from rehearsal.simulator.analyses.learning.curve import Curve
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
 from rehearsal.simulator.analyses.learning.problems.table import PROBLEMS
-from rehearsal.simulator.analyses.learning.replay import replay
+from rehearsal.simulator.analyses.learning.replay import race
 from rehearsal.simulator.analyses.learning.schemes.table import ALGORITHMS, uncovered
 from rehearsal.simulator.analyses.learning.task import Hyperparameters, Task
 from rehearsal.simulator.errors import Fault, PlanError
@@ -112,15 +112,10 @@ def _learnt(  # noqa: PLR0913, PLR0917 - those of `learn`
     workers = setting.workers.count
     size = batch or min(plan.batch.global_, problem.samples)
     parts = Batches(problem.samples, size, setting.steps_per_batch, seed)
-    curves: list[Curve] = []
-    fastest = inf
-    for rate in tried:
-        task = Task(setting, problem, parts, rate, others)
-        algorithm = ALGORITHMS[setting.keys.scheme](task)
-        assert setting.history is not None
-        curve = replay(setting.history, algorithm, task, until=fastest)
-        curves.append(curve)
-        fastest = min(fastest, _merit(curve, target)[0])
+    tasks = [Task(setting, problem, parts, rate, others) for rate in tried]
+    algorithm = ALGORITHMS[setting.keys.scheme]
+    assert setting.history is not None
+    curves = race(setting.history, [(algorithm(task), task) for task in tasks], target)
     best = min(range(len(tried)), key=lambda number: _merit(curves[number], target))
     return Learnt(
         plan=plan,
@@ -166,5 +161,5 @@ def _merit(curve: Curve, target: float) -> tuple[float, float]:
     """
     if curve.diverged_at is not None:
         return inf, inf
-    reached, loss = curve.reaches(target), curve.final_loss
-    return inf if reached is None or loss > target else reached.time, loss
+    reached = curve.reaches(target) if curve.holds(target) else None
+    return inf if reached is None else reached.time, curve.final_loss

@@ -33,7 +33,8 @@ def momentum(rate: float) -> Optimizer:
 
     def step(gradient: Floats) -> Floats:
         nonlocal velocity
-        velocity = _MOMENTUM * velocity + gradient
+        velocity *= _MOMENTUM
+        velocity += gradient
         return (1 - _MOMENTUM) * rate * velocity
 
     return step
@@ -48,10 +49,13 @@ def adam(rate: float) -> Optimizer:
     def step(gradient: Floats) -> Floats:
         nonlocal first, second, steps
         steps += 1
-        first = _MOMENTUM * first + (1 - _MOMENTUM) * gradient
-        second = _SECOND * second + (1 - _SECOND) * gradient * gradient
-        size = np.sqrt(second / (1 - _SECOND**steps)) + _TINY
-        change: Floats = _ADAM * rate / (1 - _MOMENTUM**steps) * first / size
+        first *= _MOMENTUM
+        first += (1 - _MOMENTUM) * gradient
+        second *= _SECOND
+        second += (1 - _SECOND) * gradient * gradient
+        size = np.sqrt(second / (1 - _SECOND**steps))
+        size += _TINY
+        change: Floats = _ADAM * rate / (1 - _MOMENTUM**steps) * np.divide(first, size)
         return change
 
     return step
@@ -63,8 +67,12 @@ def adagrad(rate: float) -> Optimizer:
 
     def step(gradient: Floats) -> Floats:
         nonlocal squares
-        squares = squares + gradient * gradient
-        change: Floats = _ADAGRAD * rate * gradient / (np.sqrt(squares) + _TINY)
+        size = np.square(gradient)
+        squares += size
+        np.sqrt(squares, out=size)
+        size += _TINY
+        change: Floats = np.divide(gradient, size, out=size)
+        change *= _ADAGRAD * rate
         return change
 
     return step

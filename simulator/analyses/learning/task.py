@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from rehearsal.simulator.analyses.learning.optimizers import (
     Optimizer,
     lbfgs,
 )
+from rehearsal.simulator.analyses.learning.prefetching import Prefetcher, Steps
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
 from rehearsal.simulator.planning.tables.schemes import (
     ELASTICITY,
@@ -39,7 +41,7 @@ class Hyperparameters:
     outer_momentum: float = OUTER_MOMENTUM
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class Task:
     """A problem, as the workers of a plan divide it.
 
@@ -62,9 +64,10 @@ class Task:
         """Numbers of the workers."""
         return range(self.setting.workers.count)
 
-    def gradient(self, worker: int, step: int, parameters: Floats) -> Floats:
-        """Gradient that a worker computes in a step, with some parameters."""
-        return self.problem.gradient(parameters, self.batches.of(worker, step))
+    @cached_property
+    def prefetcher(self) -> Prefetcher:
+        """Computes the steps of all workers."""
+        return Prefetcher(self.problem, self.batches)
 
     def optimizer(self) -> Optimizer:
         """The plan's optimizer, with no state."""
@@ -88,20 +91,33 @@ class Model:
         self.steps = 0
         self._task, self._worker = task, worker
         self._optimizer = task.optimizer()
+        self._prepared: Steps | None = None
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the next `advance` has been promised."""
+        return self._prepared is not None
+
+    def prepare(self, steps: int) -> None:
+        """Promise that `advance(steps)` is the next change to the parameters."""
+        self._prepared = self._task.prefetcher.announce(self._steps_to(steps))
 
     def advance(self, steps: int) -> None:
         """Do its own steps until so many are done."""
-        while self.steps < steps:
-            self.step(self.gradient())
+        if steps > self.steps:
+            own = self._prepared or self._steps_to(steps)
+            self.parameters = self._task.prefetcher.finish(own)
+            self.steps, self._prepared = steps, None
 
-    def gradient(self) -> Floats:
-        """Gradient of the next step, with the parameters as they are."""
-        self.steps += 1
-        return self._task.gradient(self._worker, self.steps - 1, self.parameters)
+    def _steps_to(self, end: int) -> Steps:
+        return Steps(self._worker, self.steps, end, self.parameters, self._updated)
+
+    def _updated(self, _: int, parameters: Floats, gradient: Floats) -> Floats:
+        return parameters - self._optimizer(gradient)
 
     def step(self, gradient: Floats) -> None:
         """Let the optimizer use a gradient."""
-        self.parameters = self.parameters - self._optimizer(gradient)
+        self.parameters = self._updated(self._worker, self.parameters, gradient)
 
 
 def mean_model(models: list[Model]) -> Floats:

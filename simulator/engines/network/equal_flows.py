@@ -49,7 +49,7 @@ class EqualFlows:
         """Begin with no flow.
 
         Args:
-            clock: a SimPy environment, or what looks like one.
+            clock: of the simulation.
             ports: each kind of flow crosses at least one.
         """
         self._starts: dict[int, Callable[[Bytes], Any]] = {}
@@ -73,6 +73,7 @@ class MeetingFlows:
         """Begin with no flow; see `EqualFlows`."""
         num_kinds = len(ports[0].every)
         self._clock = clock
+        self._kinds = tuple(range(num_kinds))
         self._fair_rates = lru_cache(maxsize=_REMEMBERED)(partial(fair_rates, ports))
         self._count = [0] * num_kinds
         self._rate: Sequence[BytesPerSecond] = [0.0] * num_kinds
@@ -100,9 +101,9 @@ class MeetingFlows:
         now = self._clock.now
         time = now - self._since
         if time > 0:
-            moved, self._since = self._moved, now
-            for kind, rate in enumerate(self._rate):
-                moved[kind] += time * rate
+            self._since = now
+            for kind in self._kinds:
+                self._moved[kind] += time * self._rate[kind]
 
     def _go_on(self) -> None:
         """Give new rates, and wake up when the first flow is over.
@@ -112,24 +113,26 @@ class MeetingFlows:
         """
         self._rate = self._fair_rates(tuple(self._count))
         wait = _NEVER
-        for kind, ends in enumerate(self._ends):
-            if ends:
+        for kind in self._kinds:
+            if ends := self._ends[kind]:
                 left = (ends[0][0] - self._moved[kind]) / self._rate[kind]
-                wait = min(wait, left)
-        end = self._clock.now + wait
+                if left < wait:  # noqa: PLR1730 - a call of min() costs as much as the rest
+                    wait = left
+        now = self._since
+        end = now + wait
         if end < self._alarm:
             self._alarm = end
-            timer = self._clock.timeout(max(wait, 0.0), end)
-            timer.callbacks.append(self._look)
+            self._clock.call_at(end if wait > 0 else now, self._look, end)
 
-    def _look(self, timer: Any) -> None:
+    def _look(self, alarm: Seconds) -> None:
         """End the flows whose last byte has arrived."""
-        if timer.value != self._alarm:
+        if alarm != self._alarm:
             return
         self._alarm = _NEVER
         self._advance()
-        rest = max(_SAME * self._clock.now, _LEAST)
-        for kind, ends in enumerate(self._ends):
+        rest = max(_SAME * self._since, _LEAST)
+        for kind in self._kinds:
+            ends = self._ends[kind]
             moved = self._moved[kind] + self._rate[kind] * rest
             while ends and ends[0][0] <= moved:
                 self._count[kind] -= 1

@@ -51,6 +51,7 @@ class Run:
             steps = 0
         self._laps = max(_LAPS * len(self.workers), steps // period)
         self._over = self.clock.event()
+        self._cycle: int | None = None
         self._before: tuple[Run, Ratio] | None = None
 
     @property
@@ -71,14 +72,23 @@ class Run:
         """
         self._before = first, share
 
-    def go(self, work: Callable[[Worker], Process], *, is_spread: bool) -> None:
+    def go(
+        self,
+        work: Callable[[Worker], Process],
+        *,
+        is_spread: bool,
+        cycle: int | None = None,
+    ) -> None:
         """Let all workers work until the rate of each is known.
 
         Args:
             work: what a worker does, without end.
             is_spread: whether they begin one after the other over the time of a step,
                 as workers do that never wait for each other.
+            cycle: steps after which `work` repeats, if it draws no random numbers and
+                has no timers of its own. A history is then extrapolated [1].
         """
+        self._cycle = None if self.setting.is_random else cycle
         spread = self.setting.step_time / len(self.workers) if is_spread else 0.0
         for worker in self.workers:
             self.clock.process(_later(self.clock, worker.number * spread, work(worker)))
@@ -108,6 +118,8 @@ class Run:
         """
         history = self.setting.history
         if history is not None:
+            if self._cycle:
+                history.extrapolate(self._cycle)
             if history.is_full and not self._over.triggered:
                 self._over.succeed()
             return

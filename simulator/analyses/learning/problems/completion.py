@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers
+from rehearsal.topologies.graphs.arrays import Floats, Integers, sums
 
 _ROWS, _RANK, _KNOWN = 60, 3, 2400  # rows, and as many columns
 _NOISE = 0.1
@@ -43,11 +43,16 @@ class Completion:
 
     def gradient(self, parameters: Floats, samples: Integers) -> Floats:
         """Gradient of the mean loss over some entries."""
-        left, right = parameters.reshape(2, _ROWS, _RANK)
-        row, column = self._row[samples], self._column[samples]
-        errors = (left[row] * right[column]).sum(axis=1) - self._value[samples]
-        errors = errors[:, np.newaxis] / len(samples)
-        found = np.zeros((2, _ROWS, _RANK))
-        np.add.at(found[0], row, errors * right[column])
-        np.add.at(found[1], column, errors * left[row])
-        return found.ravel()
+        gradient: Floats = self.gradients(parameters[None], samples[None])[0]
+        return gradient
+
+    def gradients(self, parameters: Floats, samples: Integers) -> Floats:
+        """`gradient` of each row; see `StackedProblem`."""
+        first = 2 * _ROWS * np.arange(len(samples))[:, None]
+        rows = first + np.stack([self._row[samples], _ROWS + self._column[samples]])
+        places = _RANK * rows[..., None] + np.arange(_RANK)
+        factors = parameters.take(places)  # the left ones, then the right ones
+        errors = (factors[0] * factors[1]).sum(axis=-1) - self._value[samples]
+        each = errors[..., None] / samples.shape[1] * factors[::-1]
+        found = sums(places.ravel(), each.ravel(), parameters.size)
+        return found.reshape(parameters.shape)

@@ -18,8 +18,9 @@ from rehearsal.topologies.graphs.arrays import Floats, Integers
 
 _DATA = Path(__file__).with_name("digits.csv.gz")
 _PIXELS, _HIDDEN, _CLASSES = 65, 16, 10  # one pixel is always 1
-_BLOCK = 256  # images at once: more would make BLAS start threads, which is slower
+_BLOCK = 240  # images at once: more would make BLAS start threads, which is slower
 _DARKEST = 16.0
+_SATURATED = 20.0  # from here on, tanh is 1 in double precision
 
 
 class Digits:
@@ -33,7 +34,6 @@ class Digits:
         """Draw the first weights."""
         self._images, self._digits = read_digits()
         self.samples = len(self._digits)
-        self._one_hot = np.eye(_CLASSES)[self._digits]
         rng = np.random.default_rng(seed)
         first = rng.normal(0, _PIXELS**-0.5, _PIXELS * _HIDDEN)
         second = rng.normal(0, _HIDDEN**-0.5, _HIDDEN * _CLASSES)
@@ -45,31 +45,31 @@ class Digits:
         for first in range(0, self.samples, _BLOCK):
             block = slice(first, first + _BLOCK)
             _, scores = _forward(parameters, self._images[block])
-            scores -= scores.max(axis=1, keepdims=True)
-            right = scores[np.arange(len(scores)), self._digits[block]]
-            total += float((np.log(np.exp(scores).sum(axis=1)) - right).sum())
+            right = scores[self._digits[block], np.arange(scores.shape[1])]
+            total += float((np.log(np.exp(scores).sum(axis=0)) - right).sum())
         return total / self.samples
 
     def gradient(self, parameters: Floats, samples: Integers) -> Floats:
         """Gradient of the mean cross-entropy over some images."""
-        total = self._summed(parameters, samples[..., :_BLOCK])
+        weight = 1 / samples.shape[-1]
+        total = self._summed(parameters, samples[..., :_BLOCK], weight)
         for first in range(_BLOCK, samples.shape[-1], _BLOCK):
-            total += self._summed(parameters, samples[..., first : first + _BLOCK])
-        total /= samples.shape[-1]
+            block = samples[..., first : first + _BLOCK]
+            total += self._summed(parameters, block, weight)
         return total
 
     gradients = gradient  # of a `StackedProblem`: all products broadcast
 
-    def _summed(self, parameters: Floats, samples: Integers) -> Floats:
-        """Sum of the gradients of some images."""
-        images = self._images[samples]
+    def _summed(self, parameters: Floats, samples: Integers, weight: float) -> Floats:
+        """Weighted sum of the gradients of some images."""
+        images = self._images.take(samples, axis=0)
         hidden, scores = _forward(parameters, images)
-        error = np.exp(scores - scores.max(axis=-1, keepdims=True))
-        error /= error.sum(axis=-1, keepdims=True)
-        error -= self._one_hot[samples]
-        inner = (error @ _layers(parameters)[1].swapaxes(-1, -2)) * (
-            1 - hidden * hidden
-        )
+        odds = np.exp(scores, out=scores)
+        odds *= weight / odds.sum(axis=0)
+        odds[self._digits[samples].ravel(), np.arange(samples.size)] -= weight
+        error = np.ascontiguousarray(odds.T).reshape(*samples.shape, _CLASSES)
+        inner = error @ _layers(parameters)[1].swapaxes(-1, -2)
+        inner *= 1 - hidden * hidden
         total = np.empty(parameters.shape)
         first, second = _layers(total)
         np.matmul(images.swapaxes(-1, -2), inner, out=first)
@@ -95,7 +95,22 @@ def _layers(parameters: Floats) -> tuple[Floats, Floats]:
 
 
 def _forward(parameters: Floats, images: Floats) -> tuple[Floats, Floats]:
-    """Hidden units, and a score for each class."""
+    """Hidden units, and logits less their maximum, with one column per image.
+
+    NumPy reduces over ten long rows many times faster than within short ones.
+    """
     first, second = _layers(parameters)
-    hidden = np.tanh(images @ first)
-    return hidden, hidden @ second
+    hidden = _tanh(images @ first)
+    scores = np.ascontiguousarray((hidden @ second).reshape(-1, _CLASSES).T)
+    scores -= scores.max(axis=0)
+    return hidden, scores
+
+
+def _tanh(values: Floats) -> Floats:
+    """1 - 2 / (exp(2 x) + 1) in place, which takes half the time of `np.tanh`."""
+    np.minimum(values, _SATURATED, out=values)
+    values *= 2
+    np.exp(values, out=values)
+    values += 1
+    np.divide(2, values, out=values)
+    return np.subtract(1, values, out=values)

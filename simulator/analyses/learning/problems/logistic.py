@@ -45,8 +45,14 @@ class Logistic:
 
     def gradient(self, parameters: Floats, samples: Integers) -> Floats:
         """Gradient of the mean loss over some samples."""
-        features, labels = self._features[samples], self._labels[samples]
-        margins = labels * parameters[features].sum(axis=1)
-        errors = -labels / (1 + np.exp(margins)) / len(samples)
-        each = np.repeat(errors, _PRESENT)
-        return sums(features.ravel(), each, _FEATURES) + _DECAY * parameters
+        gradient: Floats = self.gradients(parameters[None], samples[None])[0]
+        return gradient
+
+    def gradients(self, parameters: Floats, samples: Integers) -> Floats:
+        """`gradient` of each row; see `StackedProblem`."""
+        first = _FEATURES * np.arange(len(samples))[:, None, None]
+        features, labels = first + self._features[samples], self._labels[samples]
+        margins = labels * parameters.take(features).sum(axis=-1)
+        errors = -labels / (1 + np.exp(margins)) / samples.shape[1]
+        found = sums(features.ravel(), np.repeat(errors, _PRESENT), parameters.size)
+        return found.reshape(parameters.shape) + _DECAY * parameters

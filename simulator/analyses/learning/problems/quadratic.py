@@ -40,5 +40,7 @@ class Quadratic:
 
     def gradient(self, parameters: Floats, samples: Integers) -> Floats:
         """Gradient of the mean loss over some samples."""
-        pulled: Floats = parameters - self._points[samples].mean(axis=0)
+        pulled: Floats = parameters - self._points[samples].mean(axis=-2)
         return self._curvature * pulled
+
+    gradients = gradient  # of a `StackedProblem`

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import ClassVar, Protocol
 
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.topologies.graphs.arrays import Floats
 
 
 class Algorithm(Protocol):
-    """Parameters of all workers, and of servers if there are any."""
+    """Parameters of all workers, and of servers if there are any.
+
+    Fields:
+        passive: happenings that neither need a worker's steps nor change its model.
+    """
+
+    passive: ClassVar[frozenset[What]]
 
     @property
     def updates(self) -> int:
@@ -17,6 +23,9 @@ class Algorithm(Protocol):
 
     def happen(self, event: Happening) -> None:
         """Change parameters as the scheme does when this happens."""
+
+    def prepare(self, worker: int, steps: int) -> None:
+        """Hint that a worker's next non-passive happening comes at this step count."""
 
     @property
     def shared(self) -> Floats:

@@ -11,17 +11,20 @@ that of the authors' notebook (from reading notes).
 from __future__ import annotations
 
 from math import sqrt
+from typing import ClassVar
 
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.outer import OuterStep
 from rehearsal.simulator.analyses.learning.task import Model, Task
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.topologies.graphs.arrays import Floats
 
 
 class AsynchronousDiloco:
     """Outer parameters, and models that left them some time ago; see `Algorithm`."""
+
+    passive: ClassVar[frozenset[What]] = frozenset({"merge"})
 
     def __init__(self, task: Task) -> None:
         """Begin with equal parameters everywhere."""
@@ -31,6 +34,10 @@ class AsynchronousDiloco:
         self._pulled = [self.shared] * len(self._models)
         self._step = OuterStep(task.others)
         self._joined: list[Floats] = []
+
+    def prepare(self, worker: int, steps: int) -> None:
+        """Let the worker's steps up to its next exchange be computed early."""
+        self._models[worker].prepare(steps)
 
     def happen(self, event: Happening) -> None:
         """Change parameters as servers and workers do."""

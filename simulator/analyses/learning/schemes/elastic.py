@@ -11,8 +11,10 @@ Source: Zhang, Choromanska and LeCun, arXiv:1412.6651; its alpha from memory.
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from rehearsal.simulator.analyses.learning.task import Model, Task, mean_model
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.simulator.prediction.runs.neighbors import linked
 from rehearsal.simulator.prediction.runs.schemes.gossip import gossip_graph
 from rehearsal.topologies.graphs.arrays import Floats
@@ -20,6 +22,8 @@ from rehearsal.topologies.graphs.arrays import Floats
 
 class Elastic:
     """Models, and a centre if there is one; see `Algorithm`."""
+
+    passive: ClassVar[frozenset[What]] = frozenset({"pull", "add"})
 
     def __init__(self, task: Task) -> None:
         """Begin with everything at one place."""
@@ -37,6 +41,10 @@ class Elastic:
     def shared(self) -> Floats:
         """The centre, or the mean of all models."""
         return self.centre if self._is_central else mean_model(self.models)
+
+    def prepare(self, worker: int, steps: int) -> None:
+        """Let the worker's steps up to its next exchange be computed early."""
+        self.models[worker].prepare(steps)
 
     def happen(self, event: Happening) -> None:
         """Let a worker step up to this moment, then exchange something."""

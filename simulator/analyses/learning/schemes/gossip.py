@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from typing import ClassVar
 
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.task import Model, Task
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.simulator.prediction.runs.neighbors import gossip_rounds, mean_weight
 from rehearsal.simulator.prediction.runs.schemes.gossip import gossip_graph
 from rehearsal.topologies.graphs.arrays import Floats
@@ -33,12 +34,13 @@ class Gossip:
         held: parameters of each worker times its weight, and behind them this weight.
     """
 
+    passive: ClassVar[frozenset[What]] = frozenset()
+
     def __init__(self, task: Task) -> None:
         """Begin with equal parameters everywhere."""
         exchange, graph = task.setting.keys.exchange, gossip_graph(task.setting)
         self._is_halved, self._graph = exchange == "sgp", graph
         self._is_early = task.setting.keys.prefetch > 0
-        self._steps: dict[int, Floats] = {}  # of workers that have not mixed yet
         self._rounds = gossip_rounds(exchange, graph)
         self._readers = [
             Counter(other for others in each for other in others)
@@ -62,16 +64,21 @@ class Gossip:
         mean: Floats = total[:-1] / total[-1]
         return mean
 
+    def prepare(self, worker: int, steps: int) -> None:
+        """Let the worker's steps up to its next exchange be computed early."""
+        model, held = self._models[worker], self.held[worker]
+        model.parameters = held[:-1] / held[-1]
+        model.prepare(steps)
+
     def happen(self, event: Happening) -> None:
         """Let a worker do a step, or mix."""
         worker, step = event.worker, event.steps
         turn = (step - 1) % len(self._rounds)
         if event.what == "push":
-            change = self._change(worker, step)
-            if self._is_early:
-                self._steps[worker] = change
-            else:
-                self.held[worker] = self.held[worker] + change
+            if not self._models[worker].is_prepared:
+                self.prepare(worker, step)
+            if not self._is_early:
+                self.held[worker] = self.held[worker] + self._change(worker, step)
             if readers := self._readers[turn][worker]:
                 if self._is_halved:
                     self.held[worker] = 0.5 * self.held[worker]
@@ -79,15 +86,17 @@ class Gossip:
         elif event.what == "mix":
             self._mix(worker, step, self._rounds[turn][worker])
             if self._is_early:
-                self.held[worker] = self.held[worker] + self._steps.pop(worker)
+                self.held[worker] = self.held[worker] + self._change(worker, step)
             self._mixed += 1
 
     def _change(self, worker: int, steps: int) -> Floats:
-        """What a worker's step changes."""
-        model, held = self._models[worker], self.held[worker]
-        model.parameters = before = held[:-1] / held[-1]
+        """What a worker's prepared step changes."""
+        model = self._models[worker]
+        before = model.parameters
         model.advance(steps)
-        return np.append(model.parameters - before, 0.0)
+        change = np.zeros(len(before) + 1)  # the weight stays
+        np.subtract(model.parameters, before, out=change[:-1])
+        return change
 
     def _mix(self, worker: int, step: int, senders: Sequence[int]) -> None:
         """Add what others have sent to a worker after a step."""

@@ -11,19 +11,24 @@ Source: Lian et al., arXiv:1710.06952.
 from __future__ import annotations
 
 from collections import deque
+from typing import ClassVar
 
+from rehearsal.simulator.analyses.learning.prefetching import Steps
 from rehearsal.simulator.analyses.learning.task import Model, Task, mean_model
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.topologies.graphs.arrays import Floats
 
 
 class GossipBeside:
     """Models that change while gradients are computed; see `Algorithm`."""
 
+    passive: ClassVar[frozenset[What]] = frozenset()
+
     def __init__(self, task: Task) -> None:
         """Begin with equal parameters everywhere."""
         self.models = [Model(task, worker) for worker in task.workers]
-        self._gradients: list[deque[Floats]] = [deque() for _ in task.workers]
+        self._prefetcher = task.prefetcher
+        self._begun: list[deque[Steps]] = [deque() for _ in task.workers]
         self._copies: dict[int, Floats] = {}
         self._added = 0
 
@@ -37,19 +42,30 @@ class GossipBeside:
         """Mean of all models."""
         return mean_model(self.models)
 
+    def prepare(self, worker: int, steps: int) -> None:
+        """Do nothing: a swap may change the parameters until a gradient begins."""
+
     def happen(self, event: Happening) -> None:
         """Let a worker begin a gradient or add one, or a pair take its mean."""
-        model, gradients = self.models[event.worker], self._gradients[event.worker]
+        model, begun = self.models[event.worker], self._begun[event.worker]
         if event.what == "pull":
-            gradients.append(model.gradient())
+            done, model.steps = model.steps, model.steps + 1
+            step = Steps(event.worker, done, model.steps, model.parameters, _gradient)
+            begun.append(self._prefetcher.announce(step))
         elif event.what == "add":
-            model.step(gradients.popleft())
+            model.step(self._prefetcher.finish(begun.popleft()))
             self._added += 1
         elif event.what == "show":
-            self._copies[event.worker] = model.parameters.copy()
+            self._copies[event.worker] = model.parameters
         elif event.what == "swap":
             other = self.models[event.other]
             mine = self._copies.pop(event.worker, model.parameters)
             theirs = self._copies.pop(event.other, other.parameters)
-            model.parameters = model.parameters + (theirs - mine) / 2
-            other.parameters = other.parameters + (mine - theirs) / 2
+            half = (theirs - mine) / 2
+            model.parameters = model.parameters + half
+            other.parameters = other.parameters - half
+
+
+def _gradient(_worker: int, _parameters: Floats, gradient: Floats) -> Floats:
+    """The result of a step whose gradient is applied later."""
+    return gradient

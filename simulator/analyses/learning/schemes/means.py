@@ -11,12 +11,13 @@ during the overlap: Douillard et al., arXiv:2501.18512 (from memory).
 from __future__ import annotations
 
 from itertools import accumulate, pairwise
+from typing import ClassVar
 
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.outer import OuterStep
 from rehearsal.simulator.analyses.learning.task import Model, Task, mean_model
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.simulator.prediction.runs.schemes.periodic_means import pieces_of
 from rehearsal.topologies.graphs.arrays import Floats
 
@@ -25,6 +26,8 @@ _Mean = tuple[int, int, int]  # its workers, which group of so many, which piece
 
 class Means:
     """Models that become equal from time to time; see `Algorithm`."""
+
+    passive: ClassVar[frozenset[What]] = frozenset()
 
     def __init__(self, task: Task) -> None:
         """Divide the parameters as the run does."""
@@ -51,6 +54,10 @@ class Means:
     def shared(self) -> Floats:
         """The outer parameters, or the mean of all models."""
         return self._outer if self._has_outer_step else mean_model(self._models)
+
+    def prepare(self, worker: int, steps: int) -> None:
+        """Let the worker's steps up to its next exchange be computed early."""
+        self._models[worker].prepare(steps)
 
     def happen(self, event: Happening) -> None:
         """Let a worker step up to this moment, then join a mean or take it."""

@@ -19,28 +19,21 @@ Source: see `runs/schemes`; Zhang et al., arXiv:1511.05950, for the division.
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+from typing import ClassVar
 
-from rehearsal.simulator.analyses.learning.prefetching import Prefetcher
+from rehearsal.simulator.analyses.learning.prefetching import Steps
 from rehearsal.simulator.analyses.learning.task import Task
-from rehearsal.simulator.prediction.runs.history import Happening
+from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.topologies.graphs.arrays import Floats
 
-
-class Push(NamedTuple):
-    """Gradients of some steps, summed.
-
-    Fields:
-        total: the sum.
-        read: updates before the parameters that they were made with [1].
-    """
-
-    total: Floats
-    read: int
+# The sum of some steps' gradients, and the updates before the parameters they used.
+_Push = tuple[Floats, int]
 
 
 class Served:
     """Common parameters, and what workers make of them; see `Algorithm`."""
+
+    passive: ClassVar[frozenset[What]] = frozenset()
 
     def __init__(self, task: Task, *, moves: bool = False, waits: bool = True) -> None:
         """Count the pushes of an update.
@@ -55,7 +48,8 @@ class Served:
         self.updates = 0
         self.shared: Floats = start.copy()
         self._task = task
-        self._gradients = Prefetcher(task)
+        self._prefetcher = task.prefetcher
+        self._prepared: dict[int, Steps] = {}
         self._optimizer = task.optimizer()
         self._needed = keys.spec.pushes_per_update(keys, count)
         self._weight = 1 / count if keys.spec.averages_updates else 1.0
@@ -66,44 +60,53 @@ class Served:
         self._steps, self._read = [0] * count, [0] * count
         self._zero = 0 * start
         self._sums = [self._zero] * count
-        self._sent: list[deque[Push]] = [deque() for _ in task.workers]
+        self._sent: list[deque[_Push]] = [deque() for _ in task.workers]
         self._added: list[tuple[Floats, float]] = []
+
+    def prepare(self, worker: int, steps: int) -> None:
+        """Let the worker's steps up to its next exchange be computed early."""
+        self._prepared[worker] = self._prefetcher.announce(
+            self._steps_to(worker, steps)
+        )
 
     def happen(self, event: Happening) -> None:
         """Change parameters as servers and workers do."""
-        worker = event.worker
-        if event.steps > self._steps[worker]:
-            self._advance(worker, event.steps)
-        if event.what == "pull":
+        _, what, worker, steps, _ = event
+        if steps > self._steps[worker]:
+            own = self._prepared.pop(worker, None) or self._steps_to(worker, steps)
+            self._models[worker] = self._prefetcher.finish(own)
+            self._steps[worker] = steps
+        if what == "pull":
             self._pulled[worker] = self._visible(worker), self.updates
             if self._waits:
                 self._take_pulled(worker)
-        elif event.what == "take":
-            self._take_pulled(worker)
-        elif event.what == "push":
-            self._sent[worker].append(self._take(worker))
-        elif event.what == "drop":
-            self._take(worker)
-        elif event.what == "add":
+        elif what == "add":
             sent = self._sent[worker]
-            self._add(sent.popleft() if sent else self._take(worker))
+            self._add(*(sent.popleft() if sent else self._take(worker)))
+        elif what == "take":
+            self._take_pulled(worker)
+        elif what == "push":
+            self._sent[worker].append(self._take(worker))
+        elif what == "drop":
+            self._take(worker)
 
-    def _advance(self, worker: int, steps: int) -> None:
-        """Add up the gradients of a worker's steps until so many are done."""
-        for step in range(self._steps[worker], steps):
-            gradient = self._gradients.gradient(worker, step, self._models[worker])
-            before = self._sums[worker]
-            self._sums[worker] = gradient if before is self._zero else before + gradient
-            if self._moves:
-                moved = self._task.rate * self._weight * gradient
-                self._models[worker] = self._models[worker] - moved
-        self._steps[worker] = steps
+    def _steps_to(self, worker: int, end: int) -> Steps:
+        model = self._models[worker]
+        return Steps(worker, self._steps[worker], end, model, self._accumulate)
+
+    def _accumulate(self, worker: int, parameters: Floats, gradient: Floats) -> Floats:
+        """Add a gradient to a worker's sum, and return its next parameters."""
+        before = self._sums[worker]
+        self._sums[worker] = gradient if before is self._zero else before + gradient
+        if not self._moves:
+            return parameters
+        return parameters - self._task.rate * self._weight * gradient
 
     def _visible(self, worker: int) -> Floats:
         """Common parameters, and a worker's own gradients that are on their way."""
         if not self._sent[worker]:
             return self.shared
-        own = sum(push.total for push in self._sent[worker])
+        own = sum(total for total, _ in self._sent[worker])
         return self.shared - self._task.rate * self._weight * own
 
     def _take_pulled(self, worker: int) -> None:
@@ -111,17 +114,16 @@ class Served:
         if (pulled := self._pulled[worker]) is not None:
             self._models[worker], self._read[worker] = pulled
             self._pulled[worker] = None
-            self._gradients.announce(worker, self._steps[worker], pulled[0])
 
-    def _take(self, worker: int) -> Push:
+    def _take(self, worker: int) -> _Push:
         """What a worker has summed, which it then forgets."""
         total, self._sums[worker] = self._sums[worker], self._zero
-        return Push(total, self._read[worker])
+        return total, self._read[worker]
 
-    def _add(self, push: Push) -> None:
-        late = max(self.updates - push.read, 1)
-        factor = self._weight / late if self._task.others.is_divided else self._weight
-        total = push.total
+    def _add(self, total: Floats, read: int) -> None:
+        factor = self._weight
+        if self._task.others.is_divided:
+            factor /= max(self.updates - read, 1)
         if self._needed > 1:
             self._added.append((total, factor))
             if len(self._added) < self._needed:

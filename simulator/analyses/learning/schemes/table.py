@@ -25,11 +25,16 @@ def gossip(task: Task) -> Algorithm:
     return (GossipBeside if task.setting.keys.exchange == "ad-psgd" else Gossip)(task)
 
 
+def downpour(task: Task) -> Algorithm:
+    """Workers that apply their own gradients, unless every step begins with a pull."""
+    return Served(task, moves=task.setting.keys.n_fetch > 1)
+
+
 ALGORITHMS: Mapping[str, Callable[[Task], Algorithm]] = {
     "all-reduce": Served,
     "parameter-server": Served,
     "asynchronous": Served,
-    "downpour": partial(Served, moves=True),
+    "downpour": downpour,
     "sandblaster": Served,
     "stale-synchronous": partial(Served, moves=True),
     "backup-workers": Served,

@@ -43,9 +43,10 @@ class Asynchronous(Served):
     @override
     def simulate(self) -> Run:
         """Let workers work until the rate of each is known."""
-        run = Run(self._setting, self._setting.keys.cycle_steps)
+        cycle = self._setting.keys.cycle_steps
+        run = Run(self._setting, cycle)
         servers = Servers(run.clock, self._setting, per_update=self._per_update)
-        run.go(partial(self._work, run, servers), is_spread=True)
+        run.go(partial(self._work, run, servers), is_spread=True, cycle=cycle)
         return run
 
     @override

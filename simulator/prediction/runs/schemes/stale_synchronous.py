@@ -44,7 +44,8 @@ class StaleSynchronous(Served):
         run = Run(self._setting, self._bound + 1)
         servers = Servers(run.clock, self._setting)
         clocks = CommonClock(run.clock, self._setting.workers.count)
-        run.go(partial(self._work, run, servers, clocks), is_spread=False)
+        work = partial(self._work, run, servers, clocks)
+        run.go(work, is_spread=False, cycle=self._bound + 1)
         return run
 
     def _work(

@@ -37,7 +37,7 @@ class Synchronous(Scheme):
         """Let workers work until the rate of each is known."""
         run = Run(self._setting, 1)
         barrier = Barrier(run.clock, self._setting.workers.count)
-        run.go(partial(_work, run, barrier), is_spread=False)
+        run.go(partial(_work, run, barrier), is_spread=False, cycle=1)
         return run
 
 
