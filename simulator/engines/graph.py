@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
+from operator import add, mul
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.order import Run, order_of
@@ -72,8 +73,8 @@ class Graph:
         ranks: ranks of each op.
         host_waits: whether the host blocks on op i.
         pace: how messages slow kernels; None if they do not.
-        visits: ops that can run, each behind all that it waits for; the same whatever
-            they take, and empty until the longest path has found it.
+        visits: the ops in a topological order that contains each program, as far as
+            there is one. It holds for any prices; the longest path fills it in.
     """
 
     busy: list[float]
@@ -89,8 +90,7 @@ class Graph:
 
     def missing(self) -> list[int]:
         """Number of ends that each op still waits for, its hosts' too [1]."""
-        pairs = zip(self.num_before, self.ranks, strict=True)
-        return [before + len(on) for before, on in pairs]
+        return list(map(add, self.num_before, map(len, self.ranks)))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -139,9 +139,9 @@ def build_graph(
     issued = [float(price.issued) for price in of_bodies]
     host = [float(price.host) for price in of_bodies]
     return Graph(
-        [busy[place] for place in order.places],
-        [issued[place] for place in order.places],
-        [host[place] for place in order.places],
+        order.by_op(busy),
+        order.by_op(issued),
+        order.by_op(host),
         wiring.successors,
         wiring.num_before,
         wiring.programs,
@@ -167,11 +167,8 @@ def make_pace(
     wiring = order.dependencies
     if not slowdown and cores == inf:
         return None
-    shares = [_slowed_share(price) for price in prices]
-    kernels = [
-        shares[place] if is_compute else 0.0
-        for place, is_compute in zip(order.places, wiring.is_compute, strict=True)
-    ]
+    shares = order.by_op([_slowed_share(price) for price in prices])
+    kernels = list(map(mul, shares, wiring.is_compute))
     return Pace(
         slowdown, kernels, order.is_message, cores, wiring.is_in_turn, wiring.runs
     )

@@ -1,19 +1,21 @@
 """The analytical engine for one plan: the exact longest path, without a clock.
 
-Ops are visited as soon as everything before them is known, in no particular order of
-time. The answer is the same in any order, because nothing is shared; and an order that
-was found once does for the same ops with other prices.
+Ops are visited in a topological order that contains each rank's program. The answer is
+the same in any such order, because nothing is shared; and an order that was found once
+does for the same ops with other prices.
 
 Where messages slow the kernels beside them, ops end in order of time, which needs a
 heap: what a kernel ran beside is known when its end comes up (`stretch.py`). That takes
 three times as long, so where ops of a rank wait for each other, it is first seen
-whether any kernel is beside a message at all.
+whether any kernel is beside a message at all. The heap also serves a graph in which an
+op waits for one that its host issues later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from heapq import heappop, heappush
+from itertools import islice
 from math import inf
 
 from rehearsal.simulator.engines.graph import Graph, Pace, Times
@@ -26,116 +28,81 @@ _ROUNDING: Ratio = 1e-13  # of a step, in the time of an op
 
 def longest_path(graph: Graph) -> Times:
     """Ready and end times of every op; an op that cannot run ends at -1."""
-    pace = graph.pace
+    pace, count = graph.pace, len(graph.busy)
     if pace is None or pace.is_in_turn:
         if not graph.visits:
             graph.visits.extend(_visits(graph))
-        alone = _Alone(graph)
-        alone.run()
-        ready, end = alone.ready, alone.end
-        if pace is None or not are_beside(graph, ready, alone.host_start, end, pace):
-            return Times(ready, end, host_start=alone.host_start)
-    walk = _SlowedWalk(graph, pace)
+        if len(graph.visits) == count:
+            alone = _alone(graph)
+            if pace is None or not are_beside(
+                graph, alone.ready, alone.host_start, alone.end, pace
+            ):
+                return alone
+    walk = _SlowedWalk(graph, pace or Pace(0.0, [0.0] * count, [False] * count))
     walk.run()
     return Times(walk.ready, walk.end, slowed=walk.slowed, host_start=walk.host_start)
 
 
-def _visits(graph: Graph) -> Iterator[int]:
-    """Ops that can run, each behind all that it waits for."""
-    missing, work = graph.missing(), list[int]()
+def _visits(graph: Graph) -> list[int]:
+    """Ops behind all that they wait for, and behind those issued before them."""
+    missing, visits = graph.missing(), list[int]()
+    successors, ranks = graph.successors, graph.ranks
     programs = [iter(program) for program in graph.programs]
-
-    def tell(ops: Iterable[int]) -> None:
-        """Let ops wait for one thing less."""
-        for index in ops:
-            missing[index] -= 1
-            if missing[index] == 0:
-                work.append(index)
-
     for program in programs:
-        tell(_issued(graph, program))
-    while work:
-        index = work.pop()
-        yield index
-        tell(graph.successors[index])
-        if graph.host_waits[index]:
-            for rank in graph.ranks[index]:
-                tell(_issued(graph, programs[rank]))
-
-
-def _issued(graph: Graph, program: Iterator[int]) -> Iterator[int]:
-    """Ops that a host issues next, up to the first that it must wait for."""
-    for index in program:
-        yield index
-        if graph.host_waits[index]:
-            return
-
-
-class _Alone:
-    """When ops are ready, issued and through, if no message slows any kernel."""
-
-    def __init__(self, graph: Graph) -> None:
-        self.graph = graph
-        self.ready = [0.0] * len(graph.busy)
-        self.end = [-1.0] * len(graph.busy)
-        self.host_start = [0.0] * len(graph.busy)
-        self.host_free = [0.0] * len(graph.programs)
-        self.programs = [iter(program) for program in graph.programs]
-
-    def run(self) -> None:
-        """Go through all ops that can run."""
-        graph, ready, end, host_start = (
-            self.graph,
-            self.ready,
-            self.end,
-            self.host_start,
-        )
-        busy, issued, host_waits = graph.busy, graph.issued, graph.host_waits
-        successors = graph.successors
-        for rank in range(len(self.host_free)):
-            self.issue(rank, 0.0)
-        for index in graph.visits:
-            finish = ready[index] + busy[index]
-            host_begin = host_start[index]
-            if host_waits[index]:
-                host_begin = self.wait(index)
-            if host_begin + issued[index] > finish:  # noqa: PLR1730 - faster than max
-                finish = host_begin + issued[index]
-            end[index] = finish
-            for other in successors[index]:
-                if finish > ready[other]:  # noqa: PLR1730 - same
-                    ready[other] = finish
-
-    def wait(self, index: int) -> Seconds:
-        """Start of a blocking op, behind which its hosts go on [s]."""
-        ranks, host_free, host_begin = (
-            self.graph.ranks[index],
-            self.host_free,
-            self.ready[index],
-        )
-        for rank in ranks:
-            if host_free[rank] > host_begin:  # noqa: PLR1730 - same
-                host_begin = host_free[rank]
-        self.host_start[index] = host_begin
-        free = host_begin + self.graph.host[index]
-        for rank in ranks:
-            self.issue(rank, free)
-        return host_begin
-
-    def issue(self, rank: int, free: Seconds) -> None:
-        """Let a host run ahead up to the first op that it must wait for."""
-        host, host_waits, host_start = (
-            self.graph.host,
-            self.graph.host_waits,
-            self.host_start,
-        )
-        for index in self.programs[rank]:
-            if host_waits[index]:
+        for first in islice(program, 1):
+            missing[first] -= 1
+            if not missing[first]:
+                visits.append(first)
+    for index in visits:  # which grows meanwhile
+        for other in successors[index]:
+            missing[other] = left = missing[other] - 1
+            if not left:
+                visits.append(other)
+        for rank in ranks[index]:
+            for other in programs[rank]:
+                missing[other] = left = missing[other] - 1
+                if not left:
+                    visits.append(other)
                 break
-            if free > host_start[index]:  # noqa: PLR1730 - same
-                host_start[index] = free
-            free += host[index]
-        self.host_free[rank] = free
+    return visits
+
+
+def _alone(graph: Graph) -> Times:
+    """When ops are ready, issued and through, if no message slows any kernel."""
+    busy, issued, host = graph.busy, graph.issued, graph.host
+    successors, ranks, host_waits = graph.successors, graph.ranks, graph.host_waits
+    ready, end, host_start = [0.0] * len(busy), [-1.0] * len(busy), [0.0] * len(busy)
+    host_free = [0.0] * len(graph.programs)
+    for index in graph.visits:
+        begin, on = ready[index], ranks[index]
+        if len(on) > 1:
+            host_begin = _issue_together(graph, index, begin, host_free)
+        else:
+            rank = on[0]
+            host_begin = host_free[rank]
+            if begin > host_begin and host_waits[index]:
+                host_begin = begin
+            host_free[rank] = host_begin + host[index]
+        host_start[index] = host_begin
+        finish, launched = begin + busy[index], host_begin + issued[index]
+        if launched > finish:  # noqa: PLR1730 - faster than max
+            finish = launched
+        end[index] = finish
+        for other in successors[index]:
+            if finish > ready[other]:  # noqa: PLR1730 - same
+                ready[other] = finish
+    return Times(ready, end, host_start=host_start)
+
+
+def _issue_together(
+    graph: Graph, index: int, ready: Seconds, host_free: list[Seconds]
+) -> Seconds:
+    """Advance the hosts of an op on several ranks; return when the last begins it."""
+    ranks, waits = graph.ranks[index], graph.host_waits[index]
+    begin = max(ready if waits else 0.0, *(host_free[rank] for rank in ranks))
+    for rank in ranks:
+        host_free[rank] = (begin if waits else host_free[rank]) + graph.host[index]
+    return begin
 
 
 def are_beside(

@@ -6,13 +6,22 @@ alike: what waits for what is then kept by all that says it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import NamedTuple
+from operator import itemgetter
+from typing import NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.primitives.workload import Body, Message, Stream, Workload
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    Message,
+    Outline,
+    Stream,
+    Workload,
+)
+
+T = TypeVar("T")
 
 _COPIED = frozenset({"push", "pull"})
 _LONGEST = 20_000  # ops of a step that is worth its memory until another comes
@@ -28,10 +37,11 @@ class Dependencies(NamedTuple):
         ranks: ranks of each op.
         host_waits: whether the host blocks on op i.
         is_compute: whether op i is on the stream of kernels.
+        is_sent: whether it is on any other.
         is_in_turn: whether no message and kernel follow each other on a rank of which
             the second does not wait for the first.
         runs: of several messages between two kernels of a rank, none of which need
-            have waited for another.
+            have waited for another; only listed if `is_in_turn`.
         visits: see `Graph`.
     """
 
@@ -41,6 +51,7 @@ class Dependencies(NamedTuple):
     ranks: list[tuple[int, ...]]
     host_waits: list[bool]
     is_compute: list[bool]
+    is_sent: list[bool]
     is_in_turn: bool
     runs: list[Run]
     visits: list[int]
@@ -67,12 +78,19 @@ class Order:
     """
 
     bodies: tuple[Body, ...]
-    places: list[int]
+    places: Sequence[int]
     is_message: list[bool]
     dependencies: Dependencies
 
+    def by_op(self, values: Sequence[T]) -> list[T]:
+        """The value of each op, given that of each body."""
+        if len(self.places) == 1:  # `itemgetter` would return no tuple
+            return list(values)
+        return list(itemgetter(*self.places)(values))
+
 
 _KNOWN: WeakKeyDictionary[Workload, Order] = WeakKeyDictionary()
+_KNOWN_DEPENDENCIES: WeakKeyDictionary[Outline, Dependencies] = WeakKeyDictionary()
 
 
 def order_of(workload: Workload) -> Order:
@@ -84,19 +102,19 @@ def order_of(workload: Workload) -> Order:
 
 
 def _new_order(workload: Workload) -> Order:
-    _, ranks, streams, bodies, after, host_waits = zip(*workload.ops, strict=True)
-    is_long = len(bodies) > _LONGEST
-    dependencies = (_dependencies.__wrapped__ if is_long else _dependencies)(
-        len(workload.roles), ranks, streams, after, host_waits
-    )
-    numbers = {body: number for number, body in enumerate(dict.fromkeys(bodies))}
-    places = [numbers[body] for body in bodies]
-    copied = [_is_copied(body) for body in numbers]
-    is_message = [
-        not is_kernel and not copied[place]
-        for is_kernel, place in zip(dependencies.is_compute, places, strict=True)
-    ]
-    return Order(tuple(numbers), places, is_message, dependencies)
+    outline = workload.outline
+    dependencies = _KNOWN_DEPENDENCIES.get(outline)
+    if dependencies is None:
+        is_long = len(outline.places) > _LONGEST
+        find = _dependencies.__wrapped__ if is_long else _dependencies
+        columns = outline.ranks, outline.streams, outline.after, outline.host_waits
+        dependencies = find(len(workload.roles), *columns)
+        _KNOWN_DEPENDENCIES[outline] = dependencies
+    is_message = dependencies.is_sent
+    if copied := _copied(workload.bodies):
+        pairs = zip(is_message, outline.places, strict=True)
+        is_message = [is_sent and place not in copied for is_sent, place in pairs]
+    return Order(workload.bodies, outline.places, is_message, dependencies)
 
 
 @lru_cache(maxsize=64)
@@ -114,19 +132,22 @@ def _dependencies(
     programs: list[list[int]] = [[] for _ in range(num_ranks)]
     last: list[dict[str, int]] = [{} for _ in range(num_ranks)]
     is_in_turn = True
-    for index, (stream, before) in enumerate(zip(streams, after, strict=True)):
-        for rank in ranks[index]:
+    for index, (stream, before, on) in enumerate(
+        zip(streams, after, ranks, strict=True)
+    ):
+        for rank in on:
             latest, program = last[rank], programs[rank]
             previous = latest.get(stream)
             if previous is not None and previous not in before:
-                before = (*before, previous)  # noqa: PLW2901 - with it
+                before += (previous,)  # noqa: PLW2901 - with it
             latest[stream] = index
-            if program and is_compute[index] != is_compute[program[-1]]:
-                is_in_turn = is_in_turn and program[-1] in before
+            if is_in_turn and program and is_compute[index] != is_compute[program[-1]]:
+                is_in_turn = program[-1] in before
             program.append(index)
         num_before[index] = len(before)
         for other in before:
             successors[other].append(index)
+    runs = (run for program in programs for run in _runs(program, is_compute))
     return Dependencies(
         successors,
         num_before,
@@ -134,8 +155,9 @@ def _dependencies(
         list(ranks),
         list(host_waits),
         is_compute,
+        [not is_kernel for is_kernel in is_compute],
         is_in_turn,
-        [run for program in programs for run in _runs(program, is_compute)],
+        list(runs) if is_in_turn else [],
         [],
     )
 
@@ -143,19 +165,21 @@ def _dependencies(
 def _runs(program: list[int], is_compute: list[bool]) -> Iterator[Run]:
     """Each run of several messages of a rank."""
     before: int | None = None
-    messages: list[int] = []
-    for index in program:
-        if not is_compute[index]:
-            messages.append(index)
-            continue
-        if len(messages) > 1:
-            yield Run(before, messages, index)
-        before, messages = index, []
-    if len(messages) > 1:
-        yield Run(before, messages, None)
+    first = 0  # of the messages behind it
+    for place, index in enumerate(program):
+        if is_compute[index]:
+            if place - first > 1:
+                yield Run(before, program[first:place], index)
+            before, first = index, place + 1
+    if len(program) - first > 1:
+        yield Run(before, program[first:], None)
 
 
-def _is_copied(body: Body) -> bool:
-    """Whether engines copy a message to a host and back, and no kernels."""
-    sent = (item for item in body.items if isinstance(item, Message))
-    return any(message.pattern in _COPIED for message in sent)
+def _copied(bodies: Sequence[Body]) -> set[int]:
+    """Indices of the bodies with a message that copy engines carry, and no kernels."""
+    return {
+        place
+        for place, body in enumerate(bodies)
+        for item in body.items
+        if isinstance(item, Message) and item.pattern in _COPIED
+    }

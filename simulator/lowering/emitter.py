@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import count
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.workload import Body, Item, Op, Phase, Stream
+from rehearsal.simulator.lowering.plain_passes import OutlinedOp, PlainPasses
+from rehearsal.simulator.primitives.workload import (
+    Body,
+    Item,
+    Outline,
+    Phase,
+    Role,
+    Stream,
+    Workload,
+)
+
+_LONGEST = 20_000  # ops of an outline that is worth caching
 
 
 class Draft(NamedTuple):
@@ -21,29 +33,47 @@ class Draft(NamedTuple):
     host_waits: bool = False
 
 
+_Single = tuple[Hashable, str, tuple[int, ...], Stream, int, tuple[Hashable, ...], bool]
+"""The key of a draft and its fields, with the index of its body."""
+
+
+class _Plain(NamedTuple):
+    """Plain passes, and the indices of their bodies."""
+
+    passes: PlainPasses
+    places: tuple[int, ...]
+
+
 @dataclass(slots=True)
 class Emitter:
-    """Drafts in program order, by key; bodies by key, each made once.
+    """Collects ops in program order; makes each keyed body once.
 
     Fields:
-        drafts, index, bodies: those.
+        drafts: the ops that were emitted one by one, by key.
+        bodies: by key.
         between_ranks: keys of the sums over pipeline ranks.
     """
 
-    drafts: list[Draft] = field(default_factory=list)
-    index: dict[Hashable, int] = field(default_factory=dict)
+    drafts: dict[Hashable, Draft] = field(default_factory=dict)
     bodies: dict[Hashable, Body] = field(default_factory=dict)
     between_ranks: list[Hashable] = field(default_factory=list)
+    _entries: list[_Single | _Plain] = field(default_factory=list)
+    _places: dict[Body, int] = field(default_factory=dict)
+    _num_plain: int = 0
 
     def emit(self, key: Hashable, draft: Draft) -> None:
         """Append a draft, which others may name by `key`."""
-        self.index[key] = len(self.drafts)
-        self.drafts.append(draft)
+        self.drafts[key] = draft
+        name, ranks, stream, body, after, waits = draft
+        place = self._places.setdefault(body, len(self._places))
+        self._entries.append((key, name, ranks, stream, place, after, waits))
 
-    def extend(self, keys: Sequence[Hashable], drafts: Sequence[Draft]) -> None:
-        """Append several drafts at once."""
-        self.index.update(zip(keys, count(len(self.drafts)), strict=False))
-        self.drafts += drafts
+    def emit_plain(self, passes: PlainPasses, bodies: Iterable[Body]) -> None:
+        """Append plain passes and their sends, given their distinct bodies in order."""
+        known = self._places
+        places = [known.setdefault(body, len(known)) for body in bodies]
+        self._entries.append(_Plain(passes, tuple(places)))
+        self._num_plain += passes.stop - passes.start
 
     def body(self, key: Hashable, name: str, phase: Phase, *items: Item) -> Body:
         """The one body of `key`, made at its first use."""
@@ -55,9 +85,28 @@ class Emitter:
             self.bodies[key] = make()
         return self.bodies[key]
 
-    def resolve(self) -> tuple[Op, ...]:
-        """Ops, with every key replaced by the op that it names."""
-        index = self.index
-        names, ranks, streams, bodies, afters, waits = zip(*self.drafts, strict=True)
-        numbers = [tuple(map(index.__getitem__, after)) for after in afters]
-        return tuple(map(Op, names, ranks, streams, bodies, numbers, waits))
+    def resolve(self, roles: tuple[Role, ...]) -> Workload:
+        """The workload, with every key replaced by the op that it names."""
+        is_long = len(self.drafts) + 2 * self._num_plain > _LONGEST
+        outline = (_outline.__wrapped__ if is_long else _outline)(tuple(self._entries))
+        return Workload.outlined(roles, outline, tuple(self._places))
+
+
+@lru_cache(maxsize=32)
+def _outline(entries: tuple[_Single | _Plain, ...]) -> Outline:
+    keys: list[Hashable] = []
+    for entry in entries:
+        if isinstance(entry, _Plain):
+            keys += entry.passes.keys()
+        else:
+            keys.append(entry[0])
+    number_of = dict(zip(keys, count())).__getitem__
+    ops: list[OutlinedOp] = []
+    for entry in entries:
+        if isinstance(entry, _Plain):
+            entry.passes.append_to(ops, entry.places, number_of)
+        else:
+            _, name, ranks, stream, place, after, waits = entry
+            numbers = tuple(map(number_of, after))
+            ops.append((name, ranks, stream, place, numbers, waits))
+    return Outline(*zip(*ops, strict=True))

@@ -17,7 +17,7 @@ from rehearsal.simulator.lowering.replicas.step_end import (
     emit_copies,
     emit_gradient_norm,
     emit_gradient_sync,
-    emit_optimizer,
+    emit_optimizers,
     emit_tied_embedding,
 )
 from rehearsal.simulator.lowering.stage_work import LoweredStage
@@ -50,9 +50,7 @@ def lower(
         emit_tied_embedding(emitter, scheme, plan, stages)
     if not plan.training.post_validation:
         emit_gradient_norm(emitter, scheme, plan)
-    for rank in range(plan.parallelism.pipeline):
-        emit_optimizer(emitter, scheme, plan, stages, rank)
-        scheme.emit_new_parameters(emitter, stages, rank)
+    emit_optimizers(emitter, scheme, plan, stages)
     multiplicity = int(plan.parallelism.degrees.plane)
     roles = tuple(Role(0, rank, 0, multiplicity) for rank in range(len(rows)))
-    return Workload(roles, emitter.resolve())
+    return emitter.resolve(roles)

@@ -13,7 +13,12 @@ from rehearsal.simulator.lowering.overlapped_passes import (
     PassChunks,
     emit_pair,
 )
-from rehearsal.simulator.lowering.plain_passes import Links, links_of, stream_of
+from rehearsal.simulator.lowering.plain_passes import (
+    Links,
+    PlainPasses,
+    links_of,
+    stream_of,
+)
 from rehearsal.simulator.lowering.plan_schedule import pairs_of
 from rehearsal.simulator.lowering.replicas.divided_neurons import (
     emit_portions,
@@ -25,10 +30,10 @@ from rehearsal.simulator.lowering.stage_work import (
 )
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import computed_fill
-from rehearsal.simulator.primitives.schedules.actions import Action, Row, Schedule
+from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
 from rehearsal.simulator.primitives.schedules.pairs import Pairs
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
-from rehearsal.simulator.primitives.workload import Body, Message
+from rehearsal.simulator.primitives.workload import Body, Item, Message
 from rehearsal.topologies.units import Bytes
 
 
@@ -41,6 +46,8 @@ class Step(NamedTuple):
         rows: of the schedule.
         links: what its passes receive and send.
         pairs: passes that run as one.
+        is_plain: whether no passes run as one, and no replicas divide neurons.
+        sends: the items of sends so far, by ranks, direction and the layer that sends.
     """
 
     plan: Plan
@@ -48,24 +55,25 @@ class Step(NamedTuple):
     rows: Schedule
     links: Links
     pairs: Pairs
+    is_plain: bool
+    sends: dict[Hashable, tuple[Item, ...]]
 
 
 def make_step(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule) -> Step:
     """A step in the order of a schedule."""
-    return Step(plan, stages, rows, links_of(rows), pairs_of(plan, rows))
-
-
-def last_gradients(row: Row) -> dict[int, Action]:
-    """Pass after which each stage's gradients are complete on a rank."""
-    return {action.stage: action for action in row if action.kind in {"B", "W"}}
+    pairs = pairs_of(plan, rows)
+    is_plain = not pairs and not any(low.portions for low in stages)
+    return Step(plan, stages, rows, links_of(rows), pairs, is_plain, {})
 
 
 class Passes(Protocol):
     """What emits the passes of one rank, in the order of its schedule."""
 
-    @property
-    def num_plain(self) -> int:
-        """First passes of the rank that compute, and do nothing else [1]."""
+    def skip_plain(self, start: int) -> int:
+        """Skip the passes that only compute, from an index of the rank's row on.
+
+        The caller emits them. Returns the index of the first other pass.
+        """
 
     def emit(
         self,
@@ -104,15 +112,18 @@ def emit_passes(emitter: Emitter, step: Step, rank: int, passes: Passes) -> None
     is_waiting = mesh.pipeline > 1 and not mesh.sends_overlap
     is_single = mesh.pipeline == 1
     program = _Program(emitter, step, rank, passes, chunks, is_waiting, is_single)
-    has_plain = not step.pairs and not any(low.portions for low in step.stages)
-    number = passes.num_plain if has_plain else 0
-    before = program.emit_plain(number)  # what the next pass waits for
-    row = iter(step.rows[rank][number:])
-    for action in row:
+    row, place = step.rows[rank], 0
+    before: tuple[Hashable, ...] = ()  # what the next pass waits for
+    while place < len(row):
+        if step.is_plain and (stop := passes.skip_plain(place)) > place:
+            before, place = program.emit_plain(place, stop, before), stop
+            continue
+        action = row[place]
+        place += 1
         backward = step.pairs.get(action)
         through = backward and program.emit_pair(action, backward, before)
         if through:
-            next(row)  # which is the backward of the pair
+            place += 1  # the backward of the pair
             follow = [program.emit_what_follows(one) for one in through]
             before = tuple(itertools.chain(*follow))
         else:
@@ -140,26 +151,21 @@ class _Program(NamedTuple):
     is_waiting: bool
     is_single: bool
 
-    def emit_plain(self, number: int) -> tuple[Hashable, ...]:
-        """Emit the rank's first passes; return what the next one waits for."""
-        plain = self.step.links.plain_passes(
-            self.rank, number, is_waiting=self.is_waiting, is_single=self.is_single
+    def emit_plain(
+        self, start: int, stop: int, before: tuple[Hashable, ...]
+    ) -> tuple[Hashable, ...]:
+        """Emit a slice of the rank's row; return what the next pass waits for."""
+        step, links = self.step, self.step.links
+        bodies = []
+        for action in links.distinct(self.rank, start, stop):
+            bodies.append(step.stages[action.stage].bodies[action.kind])
+            if action in links.receivers:
+                bodies.append(self._send_body(action))
+        plain = PlainPasses(
+            links, self.rank, start, stop, before, self.is_waiting, self.is_single
         )
-        stages, ranks = self.step.stages, (self.rank,)
-        bodies = [
-            _send_body(self.emitter, self.step, action, target)
-            if target
-            else stages[action.stage].bodies[action.kind]
-            for action, target in plain.works
-        ]
-        self.emitter.extend(
-            plain.keys,
-            [
-                Draft(name, ranks, stream, bodies[place], after, waits)
-                for name, stream, after, waits, place in plain.ops
-            ],
-        )
-        return plain.before
+        self.emitter.emit_plain(plain, bodies)
+        return plain.behind
 
     def emit_alone(self, action: Action, before: tuple[Hashable, ...]) -> None:
         """Emit a pass that runs by itself behind some ops."""
@@ -201,11 +207,33 @@ class _Program(NamedTuple):
     def emit_what_follows(self, action: Action) -> tuple[Hashable, ...]:
         """Emit a pass's send; return what the rank's next pass waits for."""
         sums = _sums_within(self.emitter, self.step.plan, action)
-        target = self.step.links.sends.get(action)
-        if target is None:
+        if action not in self.step.links.receivers:
             return sums
-        sent = _emit_send(self.emitter, self.step, action, target, sums)
-        return (*sums, sent) if self.is_waiting else sums
+        key, body = ("send", action), self._send_body(action)
+        name, after = f"send {action}", (action, *sums)
+        self.emitter.emit(
+            key, Draft(name, (self.rank,), stream_of(action), body, after)
+        )
+        return (*sums, key) if self.is_waiting else sums
+
+    def _send_body(self, action: Action) -> Body:
+        """What all sends from one of the rank's stages in one direction do."""
+        step, is_forward = self.step, action.kind == "F"
+        key = ("send", is_forward, action.stage, self.rank)
+        if body := self.emitter.bodies.get(key):
+            return body
+        name = "send F" if is_forward else "send B"
+        boundary = action.stage if is_forward else action.stage - 1
+        low, pair = step.stages[boundary], (self.rank, step.links.receivers[action])
+        # The virtual stages of a rank send the same message, which is priced once.
+        sent = (pair, name, low.stage.layers[-1])
+        if sent not in step.sends:
+            size, times = boundary_bytes(step.plan, low), step.plan.stage_times
+            time = None if times is None else times.transfer
+            step.sends[sent] = (Message(name, "send", "pipeline", size, pair, time),)
+        name = f"{name} between stages {boundary} and {boundary + 1}"
+        body = self.emitter.bodies[key] = Body(name, "message", step.sends[sent])
+        return body
 
 
 def _sums_within(emitter: Emitter, plan: Plan, action: Action) -> tuple[Hashable, ...]:
@@ -223,42 +251,7 @@ def _sums_within(emitter: Emitter, plan: Plan, action: Action) -> tuple[Hashable
     if mesh.pipeline == 1 or SCHEDULES[mesh.schedule].has_parts:
         return ()
     keys = (("bucket", action, number) for number in itertools.count())
-    return tuple(itertools.takewhile(emitter.index.__contains__, keys))
-
-
-def _emit_send(
-    emitter: Emitter,
-    step: Step,
-    action: Action,
-    target: Action,
-    after: tuple[Hashable, ...],
-) -> Hashable:
-    """Emit the send from a pass to another, and return its key."""
-    body, ranks = (
-        _send_body(emitter, step, action, target),
-        (step.links.places[action],),
-    )
-    draft = Draft(f"send {action}", ranks, stream_of(action), body, (action, *after))
-    emitter.emit(("send", action), draft)
-    return ("send", action)
-
-
-def _send_body(emitter: Emitter, step: Step, action: Action, target: Action) -> Body:
-    """What all sends from a rank's stage in one direction do."""
-    rank, is_forward = step.links.places[action], action.kind == "F"
-    key = ("send", is_forward, action.stage, rank)
-    if key not in emitter.bodies:
-        to, boundary = step.links.places[target], min(action.stage, target.stage)
-        size = boundary_bytes(step.plan, step.stages[boundary])
-        times = step.plan.stage_times
-        time = None if times is None else times.transfer
-        name = f"send {'F' if is_forward else 'B'}"
-        emitter.bodies[key] = Body(
-            f"{name} between stages {boundary} and {boundary + 1}",
-            "message",
-            (Message(name, "send", "pipeline", size, (rank, to), time),),
-        )
-    return emitter.bodies[key]
+    return tuple(itertools.takewhile(emitter.drafts.__contains__, keys))
 
 
 def boundary_bytes(plan: Plan, lowered: LoweredStage) -> Bytes:

@@ -1,52 +1,26 @@
 """What follows what in a schedule, whatever its passes do.
 
-Most passes compute, and send their output to the next stage. What becomes of them is
-the same for all models, and written out once for a schedule; a step of some model then
-only says what they do.
+Most passes are plain: they compute, and send their output to the next stage. A run of
+them is emitted as one entry. Its ops are the same for all models, so they are written
+out only for an outline that is not cached.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row, Schedule
 from rehearsal.simulator.primitives.workload import Stream
 
 _LONGEST = 20_000  # passes of a schedule that is worth its memory
 
+OutlinedOp = tuple[str, tuple[int, ...], Stream, int, tuple[int, ...], bool]
+"""One op's entry in each column of an `Outline`."""
 
-class PlainOp(NamedTuple):
-    """A pass or a send, as a draft has it, but for what it does.
-
-    Fields:
-        name, stream, after, host_waits: as of a draft.
-        place: of what it does among the works of its rank.
-    """
-
-    name: str
-    stream: Stream
-    after: tuple[Hashable, ...]
-    host_waits: bool
-    place: int
-
-
-class PlainPasses(NamedTuple):
-    """The first passes of a rank, and their sends.
-
-    Fields:
-        keys: of the ops.
-        ops: in order.
-        works: what they do, each once: a pass, or what one sends to another.
-        before: what the rank's next pass waits for.
-    """
-
-    keys: tuple[Hashable, ...]
-    ops: tuple[PlainOp, ...]
-    works: tuple[tuple[Action, Action | None], ...]
-    before: tuple[Hashable, ...]
+_Pass = tuple[int, Kind, int]  # equal to an `Action`, and quicker to make
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -58,56 +32,111 @@ class Links:
         places: the rank that runs each pass.
         sources: what each pass receives its input from, if it is no end: a pass of its
             own rank, or the send behind one of another.
-        sends: who receives what a pass sends to another rank.
+        receivers: of the passes that send to another rank, that rank.
     """
 
     rows: Schedule
-    places: Mapping[Action, int]
-    sources: Mapping[Action, tuple[Hashable, ...]]
-    sends: Mapping[Action, Action]
-    _plain: dict[tuple[object, ...], PlainPasses] = field(default_factory=dict)
+    places: Mapping[_Pass, int]
+    sources: Mapping[_Pass, tuple[Hashable]]
+    receivers: Mapping[_Pass, int]
+    _last: dict[int, Row] = field(default_factory=dict)
+    _distinct: dict[tuple[int, int, int], Row] = field(default_factory=dict)
 
-    def plain_passes(
-        self, rank: int, number: int, *, is_waiting: bool, is_single: bool
-    ) -> PlainPasses:
-        """The first passes of a rank.
+    def last_gradients(self, rank: int) -> Row:
+        """Passes after which each stage's gradients are complete on a rank."""
+        if rank not in self._last:
+            self._last[rank] = tuple(last_gradients(self.rows[rank]).values())
+        return self._last[rank]
+
+    def distinct(self, rank: int, start: int, stop: int) -> Row:
+        """One pass per stage and kind in a slice of a row, in order of appearance."""
+        key = (rank, start, stop)
+        if key not in self._distinct:
+            found = {action[:2]: action for action in self.rows[rank][start:stop]}
+            self._distinct[key] = tuple(found.values())
+        return self._distinct[key]
+
+
+class PlainPasses(NamedTuple):
+    """Consecutive plain passes of a rank, and their sends.
+
+    Fields:
+        links: of the schedule.
+        rank: of the pipeline.
+        start, stop: the slice of the rank's row.
+        before: what the first pass waits for, besides its input.
+        is_waiting: whether the rank goes on only when what it sends has arrived.
+        is_single: whether there is no other rank.
+    """
+
+    links: Links
+    rank: int
+    start: int
+    stop: int
+    before: tuple[Hashable, ...]
+    is_waiting: bool
+    is_single: bool
+
+    @property
+    def behind(self) -> tuple[Hashable, ...]:
+        """What the rank's next pass waits for."""
+        last = self.links.rows[self.rank][self.stop - 1]
+        is_awaited = self.is_waiting and last in self.links.receivers
+        return (("send", last),) if is_awaited else ()
+
+    def keys(self) -> list[Hashable]:
+        """Keys of the ops, in order."""
+        keys: list[Hashable] = []
+        receivers = self.links.receivers
+        for action in self.links.rows[self.rank][self.start : self.stop]:
+            keys.append(action)
+            if action in receivers:
+                keys.append(("send", action))
+        return keys
+
+    def append_to(
+        self,
+        ops: list[OutlinedOp],
+        places: Sequence[int],
+        number_of: Callable[[Hashable], int],
+    ) -> None:
+        """Write out the ops.
 
         Args:
-            rank: of the pipeline.
-            number: of passes [1].
-            is_waiting: whether the rank goes on only when what it sends has arrived.
-            is_single: whether there is no other rank.
+            ops: of the step so far.
+            places: index of the body of each distinct pass, and then of its send.
+            number_of: the op with a key.
         """
-        key = (rank, number, is_waiting, is_single)
-        if key not in self._plain:
-            self._plain[key] = self._new_plain_passes(*key)
-        return self._plain[key]
-
-    def _new_plain_passes(
-        self, rank: int, number: int, is_waiting: bool, is_single: bool
-    ) -> PlainPasses:
-        ops: dict[Hashable, PlainOp] = {}
-        works: dict[Hashable, tuple[Action, Action | None]] = {}
-        places: dict[Hashable, int] = {}
-        before: tuple[Hashable, ...] = ()
-        for action in self.rows[rank][:number]:
-            stage, kind, _ = action
-            after = (*self.sources.get(action, ()), *before)
-            waits = is_waiting or (is_single and kind == "F")
-            place = places.setdefault((stage, kind), len(places))
-            works.setdefault((stage, kind), (action, None))
-            ops[action] = PlainOp(str(action), "compute", after, waits, place)
+        links, rank, start, stop, keys_before, is_waiting, is_single = self
+        unused = iter(places)
+        kinds = {
+            action[:2]: (
+                next(unused),
+                is_waiting or (is_single and action.kind == "F"),
+                next(unused) if action in links.receivers else None,
+                stream_of(action),
+            )
+            for action in links.distinct(rank, start, stop)
+        }
+        ranks, sources = (rank,), links.sources
+        before = tuple(map(number_of, keys_before))
+        for action in links.rows[rank][start:stop]:
+            stage, kind, microbatch = action
+            place, waits, sent, stream = kinds[stage, kind]
+            name, source = f"{stage}{kind}{microbatch}", sources.get(action)
+            after = (number_of(source[0]), *before) if source else before
+            ops.append((name, ranks, "compute", place, after, waits))
             before = ()
-            if target := self.sends.get(action):
-                sent = ("send", action)
-                place = places.setdefault(("send", stage, kind), len(places))
-                works.setdefault(("send", stage, kind), (action, target))
-                name, stream = f"send {action}", stream_of(action)
-                ops[sent] = PlainOp(name, stream, (action,), False, place)
-                before = (sent,) if is_waiting else ()
-        return PlainPasses(
-            tuple(ops), tuple(ops.values()), tuple(works.values()), before
-        )
+            if sent is not None:
+                number = len(ops)
+                ops.append((f"send {name}", ranks, stream, sent, (number - 1,), False))
+                if is_waiting:
+                    before = (number,)
+
+
+def last_gradients(row: Row) -> dict[int, Action]:
+    """Pass after which each stage's gradients are complete on a rank."""
+    return {action.stage: action for action in row if action.kind in {"B", "W"}}
 
 
 def stream_of(action: Action) -> Stream:
@@ -123,35 +152,25 @@ def links_of(rows: Schedule) -> Links:
 
 @lru_cache(maxsize=64)
 def _links(rows: Schedule) -> Links:
-    places = {action: rank for rank, row in enumerate(rows) for action in row}
-    sources: dict[Action, tuple[Hashable, ...]] = {}
-    sends: dict[Action, Action] = {}
+    places: dict[_Pass, int] = {}
+    for rank, row in enumerate(rows):
+        places.update(dict.fromkeys(row, rank))
+    sources: dict[_Pass, tuple[Hashable]] = {}
+    receivers: dict[_Pass, int] = {}
     for action, rank in places.items():
-        if action.kind == "W":
-            sources[action] = (action._replace(kind="I"),)
+        stage, kind, microbatch = action
+        if kind == "W":
+            sources[action] = ((stage, "I", microbatch),)
             continue
-        target = _next_pass(places, action)
-        if target is None:
-            continue
-        if places[target] == rank:
+        target: _Pass = (stage + 1, "F", microbatch)
+        if kind != "F":  # the backward of the stage before may be whole or in parts
+            target = (stage - 1, "B", microbatch)
+            if target not in places:
+                target = (stage - 1, "I", microbatch)
+        receiver = places.get(target)
+        if receiver == rank:
             sources[target] = (action,)
-        else:
+        elif receiver is not None:
             sources[target] = (("send", action),)
-            sends[action] = target
-    return Links(rows, places, sources, sends)
-
-
-def _next_pass(places: Mapping[Action, int], action: Action) -> Action | None:
-    """Pass that takes the output of an F, B or I; None at the ends.
-
-    Backward passes of the stages may be whole or in parts.
-    """
-    stage, kind, microbatch = action
-    if kind == "F":
-        following = Action(stage + 1, "F", microbatch)
-        return following if following in places else None
-    for kind in ("B", "I"):
-        following = Action(stage - 1, kind, microbatch)
-        if following in places:
-            return following
-    return None
+            receivers[action] = receiver
+    return Links(rows, places, sources, receivers)

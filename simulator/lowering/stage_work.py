@@ -101,35 +101,57 @@ def lower_stages(
     replicated = before_portions(model, portions)
     received = _received(plan, model) if mesh.num_stages > 1 else ()
     lowered = []
-    for stage in cut(replicated, mesh.num_stages, sizes or mesh.stages):
-        passes = tuple((known[layer], count) for layer, count in stage.runs())
+    alike: dict[tuple[tuple[Layer, ...], bool, bool], LoweredStage] = {}
+    stages = cut(replicated, mesh.num_stages, sizes or mesh.stages)
+    for stage, ranks in zip(stages, placement, strict=True):
+        is_first, is_last = stage is stages[0], stage is stages[-1]
+        key = (stage.layers, is_first, is_last)
+        if key in alike and plan.stage_times is None:
+            lowered.append(_moved(alike[key], stage, ranks))
+            continue
+        runs = stage.runs()
+        passes = tuple((known[layer], count) for layer, count in runs)
         by_zero = added(
-            (held[layer][0], held[layer][1].times(count))
-            for layer, count in stage.runs()
+            (held[layer][0], held[layer][1].times(count)) for layer, count in runs
         )
         replicated_held = added((0, each) for each in by_zero.values())[0]
         behind_it = Held(portions.parameters if portions else 0.0)
-        is_last = stage.index == mesh.num_stages - 1
         before: tuple[Item, ...] = (HostTask("batch and loss", "pass"),)
-        if stage.index > 0:
+        if not is_first:
             before = (*before, *received)
         behind = () if is_last else received
-        lowered.append(
-            LoweredStage(
-                stage,
-                placement[stage.index],
-                _bodies(plan, stage, passes, before, behind),
-                before,
-                behind,
-                passes,
-                replicated_held.parameters + behind_it.parameters,
-                gradient * replicated_held.parameters,
-                replicated_held.experts,
-                added([*by_zero.items(), (mesh.zero, behind_it)]),
-                portions,
-            )
+        alike[key] = LoweredStage(
+            stage,
+            ranks,
+            _bodies(plan, stage, passes, before, behind),
+            before,
+            behind,
+            passes,
+            replicated_held.parameters + behind_it.parameters,
+            gradient * replicated_held.parameters,
+            replicated_held.experts,
+            added([*by_zero.items(), (mesh.zero, behind_it)]),
+            portions,
         )
+        lowered.append(alike[key])
     return tuple(lowered)
+
+
+def _moved(low: LoweredStage, stage: Stage, ranks: tuple[int, ...]) -> LoweredStage:
+    """Another stage with the same layers. Both share items, which are priced once."""
+    return LoweredStage(
+        stage,
+        ranks,
+        _named(stage, {kind: body.items for kind, body in low.bodies.items()}),
+        low.before_forward,
+        low.before_backward,
+        low.passes,
+        low.parameters,
+        low.gradient_bytes,
+        low.expert_parameters,
+        low.by_zero,
+        low.portions,
+    )
 
 
 def _held(plan: Plan, layer: Layer) -> Held:
@@ -177,12 +199,17 @@ def _bodies(
     layers = (Repeat(p.backward_input, count) for p, count in behind)
     inputs: tuple[Item, ...] = (*before, *layers, *back)
     weights = tuple(Repeat(p.backward_weight, count) for p, count in behind)
+    return _named(stage, {"F": forward, "B": whole, "I": inputs, "W": weights})
+
+
+def _named(stage: Stage, items: Mapping[Kind, tuple[Item, ...]]) -> dict[Kind, Body]:
+    """Bodies of a stage's passes, given their items."""
     where = f"of stage {stage.index}"
     return {
-        "F": Body(f"forward {where}", "forward", forward),
-        "B": Body(f"backward {where}", "backward", whole),
-        "I": Body(f"input gradients {where}", "backward", inputs),
-        "W": Body(f"weight gradients {where}", "backward", weights),
+        "F": Body(f"forward {where}", "forward", items["F"]),
+        "B": Body(f"backward {where}", "backward", items["B"]),
+        "I": Body(f"input gradients {where}", "backward", items["I"]),
+        "W": Body(f"weight gradients {where}", "backward", items["W"]),
     }
 
 
@@ -300,3 +327,8 @@ def plan_casts(plan: Plan, tensor: Count) -> Casts | None:
 def stages_of(stages: tuple[LoweredStage, ...], rank: int) -> tuple[LoweredStage, ...]:
     """Virtual stages of one pipeline rank."""
     return tuple(lowered for lowered in stages if rank in lowered.ranks)
+
+
+def layers_of(stages: tuple[LoweredStage, ...]) -> tuple[tuple[Layer, ...], ...]:
+    """Layers of each stage. Ranks with equal ones hold and update the same."""
+    return tuple(lowered.stage.layers for lowered in stages)

@@ -9,7 +9,7 @@ where `busy` is the sum of device times and `issued` the end, counted from the h
 start, on a device that has been idle. Two runs in a row are again such a run, so whole
 stages are priced without simulating their kernels, exactly.
 
-Fields may be NumPy arrays, one entry per plan.
+Fields may be NumPy arrays, one entry per profile of a fit.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimu
 from rehearsal.topologies.units import Count, Ratio, Seconds
 
 
-@dataclass(frozen=True, slots=True)
+# Never changed, but not frozen: that makes a record four times as slow to create.
+@dataclass(slots=True)
 class Price:
     """Cost of a run of kernels and messages on one rank.
 

@@ -124,6 +124,9 @@ class Pricer:
     _repeated: dict[tuple[int, Phase], tuple[tuple[Item, ...], Price]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
+    _of_items: dict[tuple[int, Phase], tuple[Item, Price]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
     _times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -144,8 +147,14 @@ class Pricer:
         return self._once(body.items, body.phase)
 
     def items(self, items: Iterable[Item], phase: Phase) -> Price:
-        """Price of items in a row."""
-        return in_a_row(self.item(item, phase) for item in items)
+        """Price of items in a row; each is remembered, as in `_once`."""
+        known, prices = self._of_items, []
+        for item in items:
+            key = (id(item), phase)
+            if key not in known:
+                known[key] = (item, self.item(item, phase))
+            prices.append(known[key][1])
+        return in_a_row(prices)
 
     def item(self, item: Item, phase: Phase) -> Price:
         """Price of one kernel, message, host task or repetition."""

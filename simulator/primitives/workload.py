@@ -10,8 +10,10 @@ in the order of `Workload.ops`, and the rank's host issues all its ops in that o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Literal, NamedTuple
 
 from rehearsal.models.work import Work
@@ -231,17 +233,78 @@ class Role(NamedTuple):
     context: int = 0
 
 
-@dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
+@dataclass(frozen=True, eq=False)
+class Outline:
+    """The ops of a step without their work, as one column per field of `Op`.
+
+    Steps with the same schedule share one outline, whatever their model, TP size or
+    micro-batch size, and with it everything that is derived from it.
+
+    Fields:
+        names, ranks, streams, after, host_waits: of each op.
+        places: index of each op's body in `Workload.bodies`.
+    """
+
+    names: Sequence[str]
+    ranks: Sequence[tuple[int, ...]]
+    streams: Sequence[Stream]
+    places: Sequence[int]
+    after: Sequence[tuple[int, ...]]
+    host_waits: Sequence[bool]
+
+    @cached_property
+    def calls(self) -> Counter[tuple[int, tuple[int, ...]]]:
+        """Number of ops, by the index of their body and by their ranks [1]."""
+        return Counter(zip(self.places, self.ranks, strict=True))
+
+
 class Workload:
-    """Everything one training step does.
+    """Everything one training step does, as ops or as an outline and its bodies.
+
+    Either form is derived from the other on first access. Step time and memory need
+    no `Op` objects.
 
     Fields:
         roles: the simulated ranks.
-        ops: in an order that contains each rank's program order.
     """
 
-    roles: tuple[Role, ...]
-    ops: tuple[Op, ...]
+    def __init__(self, roles: tuple[Role, ...], ops: tuple[Op, ...]) -> None:
+        self.roles, self.ops = roles, ops
+
+    @classmethod
+    def outlined(
+        cls, roles: tuple[Role, ...], outline: Outline, bodies: tuple[Body, ...]
+    ) -> Workload:
+        """The workload that an outline describes with these bodies."""
+        workload = cls.__new__(cls)
+        workload.roles, workload.outline, workload.bodies = roles, outline, bodies
+        return workload
+
+    @cached_property
+    def ops(self) -> tuple[Op, ...]:
+        """All ops, in an order that contains each rank's program order."""
+        outline = self.outline
+        bodies = map(self.bodies.__getitem__, outline.places)
+        columns = outline.names, outline.ranks, outline.streams, bodies
+        return tuple(map(Op, *columns, outline.after, outline.host_waits))
+
+    @cached_property
+    def bodies(self) -> tuple[Body, ...]:
+        """The distinct bodies, in the order of their first ops."""
+        return tuple(dict.fromkeys(op.body for op in self.ops))
+
+    @cached_property
+    def outline(self) -> Outline:
+        """The ops without their work."""
+        names, ranks, streams, bodies, after, waits = zip(*self.ops, strict=True)
+        numbers = {body: number for number, body in enumerate(self.bodies)}
+        places = tuple(map(numbers.__getitem__, bodies))
+        return Outline(names, ranks, streams, places, after, waits)
+
+    def calls(self) -> Iterator[tuple[Body, tuple[int, ...], int]]:
+        """Each body, ranks that run it, and how many ops do so."""
+        for (place, ranks), count in self.outline.calls.items():
+            yield self.bodies[place], ranks, count
 
 
 def flatten(

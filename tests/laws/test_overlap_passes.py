@@ -18,7 +18,7 @@ from rehearsal.simulator.prediction.results.metrics import breakdown, ledger
 from rehearsal.simulator.prediction.results.of_step import run
 from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import Measured, Message, Role, Workload
+from rehearsal.simulator.primitives.workload import Measured, Message, Role
 from tests.laws.small_plans import slowed_profile
 from tests.laws.spread_plans import EXPERTS, spread
 from tests.oracles.reference import simulate
@@ -54,7 +54,7 @@ def pair(forward, backward):
         for number, (kind, cutter) in enumerate(zip("FB", cutters, strict=True))
     )
     through = list(emit_pair(emitter, 0, *pair, waits=False))
-    workload = Workload((Role(0, 0, 0, 1),), emitter.resolve())
+    workload = emitter.resolve((Role(0, 0, 0, 1),))
     pricer = prepare(spread()).pricer
     prices = {op.body: pricer.body(op.body) for op in workload.ops}
     return workload, prices, through

@@ -44,6 +44,12 @@ def test_an_edge_that_is_there_twice_counts_once():
 
 
 @pytest.mark.parametrize("engine", [longest_path, simulate_events])
+def test_an_op_may_wait_for_one_that_its_host_issues_later(engine):
+    ops = workload(op("a", (0,), after=(1,)), op("b", (0,), "data"), op("c", (0,)))
+    assert engine(build_graph(ops, PRICES)).end == [2.0, 1.0, 3.0]
+
+
+@pytest.mark.parametrize("engine", [longest_path, simulate_events])
 def test_what_waits_for_itself_never_ends(engine):
     cycle = workload(op("a", (0,), after=(1,)), op("b", (1,), after=(0,)))
     assert engine(build_graph(cycle, PRICES)).end == [-1.0, -1.0]

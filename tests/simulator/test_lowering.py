@@ -1,12 +1,15 @@
 """One training step as ops: what is emitted, and what waits for what."""
 
+from dataclasses import astuple
+
 import pytest
 from hypothesis import given, settings
 
 from rehearsal.simulator.lowering.lower import lower
+from rehearsal.simulator.lowering.replicas.sharding.emission import ShardedPasses
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.prediction.step.job import arrange, prepare
-from rehearsal.simulator.primitives.workload import Message, flatten
+from rehearsal.simulator.primitives.workload import Message, Workload, flatten
 from tests.laws.small_plans import plan, plans
 
 
@@ -151,14 +154,34 @@ def test_roles_stand_for_tensor_and_data_ranks():
     assert [role.multiplicity for role in roles] == [8, 8, 8]
 
 
-@given(plans())
-@settings(derandomize=True, deadline=None, max_examples=40)
-def test_passes_written_out_for_a_schedule_are_those_of_the_model(small):
+def test_layouts_with_the_same_schedule_share_an_outline():
+    one, other = (
+        prepare(plan(tensor=tensor, pipeline=2, microbatches=4)).workload
+        for tensor in (1, 2)
+    )
+    assert one.outline is other.outline
+    assert one.bodies[0].items != other.bodies[0].items
+
+
+def test_a_workload_is_the_same_from_its_ops():
+    outlined = prepare(plan(pipeline=3, data=2, microbatches=4, overlap=True)).workload
+    written = Workload(outlined.roles, outlined.ops)
+    assert written.bodies == outlined.bodies
+    assert astuple(written.outline) == astuple(outlined.outline)
+
+
+@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+@given(small=plans())
+@settings(derandomize=True, deadline=None, max_examples=25)
+def test_passes_written_out_for_a_schedule_are_those_of_the_model(zero, small):
     """Ops that are known for all models are what each would emit by itself."""
+    if small.parallelism.data > 1 and small.parallelism.schedule != "zb-auto":
+        small = small.replace({"parallelism.zero": zero})
     job = arrange(small)
     with pytest.MonkeyPatch.context() as patch:
         known = lower(small, job.stages, job.rows).ops
-        patch.setattr(WholePasses, "num_plain", 0)
+        for passes in (WholePasses, ShardedPasses):
+            patch.setattr(passes, "skip_plain", lambda _, start: start)
         alone = lower(small, job.stages, job.rows).ops
     for one, other in zip(known, alone, strict=True):
         assert one[:3] + one[4:] == other[:3] + other[4:]

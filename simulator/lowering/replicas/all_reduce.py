@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from dataclasses import dataclass
-from functools import lru_cache
-from itertools import repeat
 from typing import ClassVar
 
 from typing_extensions import override
@@ -15,7 +13,7 @@ from rehearsal.simulator.lowering.layers.experts import gradient_sums
 from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.buckets import Bucket, all_gradients
 from rehearsal.simulator.lowering.replicas.states import States, bucket_bytes
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits, whole_passes
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.lowering.replicas.whole_replicas import WholeReplicas
 from rehearsal.simulator.lowering.stage_work import LoweredStage
@@ -37,12 +35,6 @@ def with_buckets(plan: Plan, states: States, *, of_experts: bool) -> States:
     is_summed = plan.parallelism.replicas > 1 and not of_experts
     copy = bucket_bytes(plan) if is_summed else 0.0
     return states._replace(gradients=states.gradients + copy)
-
-
-@lru_cache(maxsize=256)
-def _whole_passes(row: Row) -> tuple[Visited, ...]:
-    """A schedule's passes, beside which no message takes more."""
-    return tuple(map(Visited, row, repeat(None), repeat(0.0)))
 
 
 @dataclass(frozen=True)
@@ -73,10 +65,10 @@ class AllReduce(WholeReplicas):
         return with_buckets(self.plan, whole, of_experts=of_experts)
 
     @override
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """Whole passes; what is sent is there all the time."""
         del stages
-        return iter(_whole_passes(row))
+        return whole_passes(row)
 
     def late_messages(self, stages: tuple[LoweredStage, ...]) -> tuple[Item, ...]:
         """Sum of all gradients, where none went during the backward."""

@@ -66,9 +66,12 @@ def buckets(
     counted = element_bytes(kept) if is_torch else sent
     closed: list[tuple[Bucket, ...]] = []
     filled, of_experts = 0.0, 0.0
+    parts = {
+        layer: list(_parts(plan, layer, has_copy=has_copy)) for layer in set(layers)
+    }
     for layer in layers:
         own: list[Bucket] = []
-        for part, experts in _parts(plan, layer, has_copy=has_copy):
+        for part, experts in parts[layer]:
             filled += part
             of_experts += experts
             if counted * filled >= plan.synchronization.bucket:

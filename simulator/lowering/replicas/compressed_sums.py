@@ -14,7 +14,7 @@ PowerSGD then approximates rows of each matrix on each device.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from math import ceil
 from typing import ClassVar, NamedTuple
@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.replicas.compression import (
 )
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.states import States
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visited, Visits
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
@@ -131,12 +131,14 @@ class CompressedSums(AllReduce):
         self.whole.emit_new_parameters(emitter, stages, rank)
 
     @override
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """Passes beside buckets, the last beside what all others send."""
         buckets = 2 * self.plan.synchronization.bucket * self.is_bucketed
         received = received_bytes(self._rounds(self._all(stages)))
-        for action in row:
-            yield Visited(action, None, buckets + received * (action == row[-1]))
+        return Visits.of(
+            Visited(action, None, buckets + received * (action == row[-1]))
+            for action in row
+        )
 
     def _rounds(self, gradients: Gradients) -> tuple[Round, ...]:
         plan, inside = self.plan, summing_first(self.plan)
@@ -180,11 +182,10 @@ class CompressedPasses(NamedTuple):
     whole: WholePasses
     rounds: tuple[Round, ...]
 
-    @property
-    def num_plain(self) -> int:
-        """First passes of the rank that compute, and do nothing else [1]."""
+    def skip_plain(self, start: int) -> int:
+        """Index of the first pass from `start` on that does more than compute."""
         row = self.whole.step.rows[self.whole.rank]
-        return min(self.whole.num_plain, len(row) - 1)
+        return min(self.whole.skip_plain(start), len(row) - 1)
 
     @property
     def last_sums(self) -> tuple[Hashable, ...]:

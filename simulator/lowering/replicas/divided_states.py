@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -20,7 +20,7 @@ from rehearsal.simulator.lowering.replicas.sharding.holding import (
 )
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.states import States
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
@@ -90,7 +90,7 @@ class DividedStates:
         """Bytes that a device keeps for each parameter [B each]."""
         return divided_states(self.plan, self.rule, zero, of_experts=of_experts)
 
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """A rank's passes in the parts between which it gathers or reduces."""
         return divided_visits(self.plan, self.rule, row, stages)
 

@@ -141,7 +141,7 @@ class ParameterServers(WholeReplicas):
         if is_pulled_first(self.plan):
             return
         is_dedicated = self.plan.synchronization.dedicated_servers
-        (rank,) = emitter.drafts[emitter.index[sent]].ranks
+        (rank,) = emitter.drafts[sent].ranks
         body = Body("parameters", "message", (_pulled(self.plan, size, rank),))
         # Servers on the nodes send what is pulled through the ports of their pushes.
         is_shared = self.plan.cluster.nodes > 1 and not is_dedicated
@@ -199,10 +199,9 @@ class PulledPasses(NamedTuple):
             first.setdefault(action.stage, action)
         return cls(whole, tuple(first.values()))
 
-    @property
-    def num_plain(self) -> int:
-        """None: the first waits for its parameters [1]."""
-        return 0
+    def skip_plain(self, start: int) -> int:
+        """Skip nothing: the first pass of each stage waits for its parameters."""
+        return start
 
     @property
     def last_sums(self) -> tuple[Hashable, ...]:

@@ -15,7 +15,7 @@ divided-states      they reduce gradients into parts, and gather parameters (ZeR
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from rehearsal.simulator.lowering.emitter import Emitter
@@ -34,7 +34,7 @@ from rehearsal.simulator.lowering.replicas.parameter_servers import (
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.state_owners import StateOwners, has_owners
 from rehearsal.simulator.lowering.replicas.states import States
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
@@ -92,7 +92,7 @@ class Scheme(Protocol):
     def states(self, zero: int, *, of_experts: bool = False) -> States:
         """Bytes that a device keeps for each parameter [B each]."""
 
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """A rank's schedule with the buffers of messages beside it."""
 
     def notes(self) -> list[str]:

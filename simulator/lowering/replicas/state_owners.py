@@ -29,7 +29,7 @@ from rehearsal.simulator.lowering.replicas.sharding.holding import (
 )
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.states import States, kept_precision
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
     copies_tied_table,
@@ -99,7 +99,7 @@ class StateOwners(AllReduce):
         return with_buckets(self.plan, states, of_experts=of_experts)
 
     @override
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """A rank's passes in the parts after which buckets are summed."""
         return divided_visits(self.plan, self.rule, row, stages)
 

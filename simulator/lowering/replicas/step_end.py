@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Mapping
+from itertools import chain
 
 from rehearsal.models.work import memory_work
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import NORM_BYTES, element_bytes
-from rehearsal.simulator.lowering.pipeline import Step, last_gradients
+from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.held_parameters import Held, added
 from rehearsal.simulator.lowering.replicas.orthogonalisation import orthogonalisation
 from rehearsal.simulator.lowering.replicas.scheme import Scheme
@@ -20,6 +22,7 @@ from rehearsal.simulator.lowering.replicas.tables import table_updates
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
     copies_tied_table,
+    layers_of,
     stages_of,
 )
 from rehearsal.simulator.lowering.stages import replicated_parameters, tied_parameters
@@ -60,16 +63,15 @@ def emit_gradient_sync(
         replicated = added(
             (
                 layer_settings(parallelism, layer).zero,
-                Held(replicated_parameters(layer)),
+                Held(count * replicated_parameters(layer)),
             )
-            for low in mine
-            for layer in low.stage.layers
+            for layer, count in Counter(chain(*layers_of(mine))).items()
         )
         size = _reduced_bytes(scheme, plan, replicated)
         items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
     items += scheme.late_messages(mine)
     body = Body(f"gradients of rank {rank}", "message", tuple(items))
-    after = (*last_gradients(step.rows[rank]).values(), *summed)
+    after = (*step.links.last_gradients(rank), *summed)
     emitter.emit(("gradients", rank), Draft("gradients", (rank,), "data", body, after))
 
 
@@ -154,29 +156,37 @@ def _emit_norm_of_parts(emitter: Emitter, rank: int) -> Hashable:
 
 def _before_optimizer(emitter: Emitter, rank: int) -> tuple[Hashable, ...]:
     """Dependencies of a rank's optimizer."""
-    if "norm" in emitter.index:
+    if "norm" in emitter.drafts:
         return ("norm",)
-    own = (
-        key
-        for key in emitter.between_ranks
-        if rank in emitter.drafts[emitter.index[key]].ranks
-    )
+    own = (key for key in emitter.between_ranks if rank in emitter.drafts[key].ranks)
     return (("gradients", rank), *own)
 
 
-def emit_optimizer(
-    emitter: Emitter,
-    scheme: Scheme,
-    plan: Plan,
-    stages: tuple[LoweredStage, ...],
-    rank: int,
+def emit_optimizers(
+    emitter: Emitter, scheme: Scheme, plan: Plan, stages: tuple[LoweredStage, ...]
 ) -> None:
-    """Emit the optimizer step: a few passes over parameters and their state.
+    """Emit each rank's optimizer step, and what brings its new parameters to replicas.
 
-    It waits for the gradient norm, or, where that is checked afterwards, for the
+    The step waits for the gradient norm, or, where that is checked afterwards, for the
     rank's own gradients.
     """
-    mine = stages_of(stages, rank)
+    known: dict[Hashable, tuple[Item, ...]] = {}
+    for rank in range(plan.parallelism.pipeline):
+        mine = stages_of(stages, rank)
+        layers = layers_of(mine)
+        if layers not in known:
+            known[layers] = _optimizer(scheme, plan, mine)
+        body = Body(f"optimizer of rank {rank}", "step", known[layers])
+        after = _before_optimizer(emitter, rank)
+        draft = Draft("optimizer", (rank,), "compute", body, after, host_waits=True)
+        emitter.emit(("optimizer", rank), draft)
+        scheme.emit_new_parameters(emitter, stages, rank)
+
+
+def _optimizer(
+    scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]
+) -> tuple[Item, ...]:
+    """A rank's optimizer step: a few passes over parameters and their state."""
     changed = (low.portions for low in mine if low.portions)
     parameters = scheme.updated_parameters(held_by_zero(mine)) - sum(
         portions.parameters for portions in changed if portions.is_updating
@@ -198,7 +208,4 @@ def emit_optimizer(
     items = (*items, *table_updates(plan, [low.stage for low in mine]))
     if plan.stage_times is not None and plan.stage_times.optimizer is not None:
         items = (Measured("optimizer", plan.stage_times.optimizer),)
-    body = Body(f"optimizer of rank {rank}", "step", items)
-    after = _before_optimizer(emitter, rank)
-    draft = Draft("optimizer", (rank,), "compute", body, after, host_waits=True)
-    emitter.emit(("optimizer", rank), draft)
+    return items

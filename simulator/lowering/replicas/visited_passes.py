@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.schedules.actions import Action
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
 from rehearsal.topologies.units import Bytes
 
 
@@ -38,3 +40,45 @@ class Visited(NamedTuple):
     buffers: Bytes
     has_fresh: bool = True
     live: LiveBuffers | None = None
+
+
+class Visits(NamedTuple):
+    """A rank's visits in order; those that differ only in micro-batch are held once.
+
+    Fields:
+        actions: the pass of each visit.
+        distinct: the first of each set of such visits.
+        places: index of each visit in `distinct`.
+    """
+
+    actions: Sequence[Action]
+    distinct: Sequence[Visited]
+    places: Sequence[int]
+
+    @classmethod
+    def of(cls, visits: Iterable[Visited]) -> Visits:
+        """The given visits."""
+        actions, distinct, places = [], list[Visited](), []
+        known: dict[Hashable, int] = {}
+        for visit in visits:
+            action = visit.action
+            place = known.setdefault((action[:2], visit[1:]), len(known))
+            if place == len(distinct):
+                distinct.append(visit)
+            actions.append(action)
+            places.append(place)
+        return cls(actions, distinct, places)
+
+    def each(self) -> Iterator[Visited]:
+        """All visits."""
+        for action, place in zip(self.actions, self.places, strict=True):
+            yield Visited(action, *self.distinct[place][1:])
+
+
+@lru_cache(maxsize=256)
+def whole_passes(row: Row, buffers: Bytes = 0.0) -> Visits:
+    """Whole passes, all beside the same buffers."""
+    known: dict[tuple[int, Kind], int] = {}
+    places = [known.setdefault((stage, kind), len(known)) for stage, kind, _ in row]
+    firsts = (row[places.index(place)] for place in known.values())
+    return Visits(row, [Visited(action, None, buffers) for action in firsts], places)

@@ -15,7 +15,7 @@ from rehearsal.simulator.lowering.early_recomputation import (
     recomputes_apart,
 )
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
-from rehearsal.simulator.lowering.pipeline import Step, last_gradients
+from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.buckets import Bucket, buckets
 from rehearsal.simulator.lowering.stage_work import copies_tied_table
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -68,18 +68,17 @@ class WholePasses(NamedTuple):
         cls, step: Step, rank: int, exchange: BucketExchange | None = None
     ) -> WholePasses:
         """Emitter of a rank's passes."""
-        last = last_gradients(step.rows[rank]).values() if exchange else ()
+        last = step.links.last_gradients(rank) if exchange else ()
         is_plain = not may_recompute_apart(step.plan)
         return cls(step, rank, exchange, frozenset(last), is_plain)
 
-    @property
-    def num_plain(self) -> int:
-        """First passes of the rank that compute, and do nothing else [1]."""
+    def skip_plain(self, start: int) -> int:
+        """Index of the first pass from `start` on that does more than compute."""
         if not self.is_plain:
-            return 0
+            return start
         row = self.step.rows[self.rank]
-        special = (place for place, each in enumerate(row) if each in self.bucketed)
-        return next(special, len(row)) if self.bucketed else len(row)
+        rest = range(start, len(row)) if self.bucketed else ()
+        return next((place for place in rest if row[place] in self.bucketed), len(row))
 
     @property
     def last_sums(self) -> tuple[Hashable, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -11,7 +11,7 @@ from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.replicas.buckets import Bucket
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.states import States, whole_states
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits, whole_passes
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
@@ -60,13 +60,13 @@ class WholeReplicas:
         del zero, of_experts
         return whole_states(self.plan)
 
-    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Iterator[Visited]:
+    def visits(self, row: Row, stages: tuple[LoweredStage, ...]) -> Visits:
         """Whole passes, beside two buckets of gradients if these go meanwhile."""
         del stages
         sync = self.plan.synchronization
         is_bucketed = sync.overlap and self.plan.parallelism.replicas > 1
         buffers = 2 * sync.bucket if is_bucketed else 0.0
-        return (Visited(action, None, buffers) for action in row)
+        return whole_passes(row, buffers)
 
     def notes(self) -> list[str]:
         """Nothing surprises."""

@@ -63,10 +63,11 @@ def is_followed(plan: Plan) -> bool:
     mesh = plan.parallelism
     is_native = plan.training.framework == "torch" or plan.model.kernels == "xla"
     is_plain = not (mesh.recompute_early or mesh.passes_overlap or plan.stage_times)
+    if not is_native or not is_plain or mesh.num_stages > 1:
+        return False
     model = plan.build_model()
     # Without FSDP, `walk` already follows the live tensors of a capture.
-    is_known = model.shape is not None or (model.layers[0].recorded and mesh.zero == 3)
-    return bool(is_native and is_plain and is_known and mesh.num_stages == 1)
+    return model.shape is not None or bool(model.layers[0].recorded and mesh.zero == 3)
 
 
 class _Stride(NamedTuple):
@@ -118,7 +119,7 @@ def _moments(
     most_gathered = _most_gathered(plan, layers)
     is_sharded = plan.parallelism.zero == 3 and plan.parallelism.replicas > 1
     kept = made = waiting = 0.0
-    for visit in stretches.scheme.visits(row, stretches.stages):
+    for visit in stretches.scheme.visits(row, stretches.stages).each():
         first, last = visit.layers or (0, len(layers) - 1)
         if visit.action.kind == "F":
             for layer in layers[first : last + 1]:

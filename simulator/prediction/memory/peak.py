@@ -16,7 +16,7 @@ arXiv:2205.05198, section 4 (activations).
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import inf
 from typing import NamedTuple
@@ -40,6 +40,7 @@ from rehearsal.simulator.lowering.replicas.states import (
 from rehearsal.simulator.lowering.replicas.tables import table_states
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
+    layers_of,
     make_share,
     stages_of,
 )
@@ -100,13 +101,14 @@ def step_peak(
 ) -> Peak:
     """The same for a plan in no order yet.
 
-    If a round of micro-batches more changes nothing, no further one does; and if few
-    need more than the limit, so do all.
+    The short step fills the pipeline. If another round of micro-batches changes
+    nothing on the fullest rank, no further one does; and if few need more than the
+    limit, so do all.
     """
     base = _with_rows(base, ())
     for less, one_more, _ in short_steps(base):
         few = peak(less, limit, ranks)
-        if few.parts.total > limit or few == peak(one_more, limit, ranks):
+        if few.parts.total > limit or few == peak(one_more, limit, (few.rank,)):
             return few
         break
     return peak(in_order(base), limit, ranks)
@@ -114,8 +116,9 @@ def step_peak(
 
 def _with_rows(job: ScheduledPlan, rows: Schedule) -> ScheduledPlan:
     """A plan in some order, without the ops and prices that a job has besides."""
-    names = (each.name for each in fields(ScheduledPlan) if each.name != "rows")
-    return ScheduledPlan(**{name: getattr(job, name) for name in names}, rows=rows)
+    return ScheduledPlan(
+        job.plan, job.model, job.cluster, job.profile, job.pricer, job.stages, rows
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,11 +173,16 @@ class _Layers(NamedTuple):
 def _layers(passes: _Passes) -> _Layers:
     job = passes.job
     scheme = scheme_of(job.plan)
-    ranks = range(job.plan.parallelism.pipeline)
-    return _Layers(
-        Stretches.of(job.plan, scheme, job.stages, _workspaces(job)),
-        tuple(_held_by(job, scheme, rank) for rank in ranks),
-    )
+    known: dict[tuple[tuple[Layer, ...], ...], _Held] = {}
+    held = []
+    for rank in range(job.plan.parallelism.pipeline):
+        mine = stages_of(job.stages, rank)
+        layers = layers_of(mine)
+        if layers not in known:
+            known[layers] = _held_by(job.plan, scheme, mine)
+        held.append(_Held(mine, *known[layers][1:]))
+    stretches = Stretches.of(job.plan, scheme, job.stages, _workspaces(job))
+    return _Layers(stretches, tuple(held))
 
 
 def least(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
@@ -205,13 +213,11 @@ class _Held(NamedTuple):
     step: Bytes
 
 
-def _held_by(job: ScheduledPlan, scheme: Scheme, rank: int) -> _Held:
-    """What a rank of the pipeline holds."""
-    mine = stages_of(job.stages, rank)
-    held = scheme.updated_parameters(held_by_zero(mine))
-    updated = updated_at_once(job.plan, held)
-    states = _states(job.plan, scheme, mine)
-    return _Held(mine, states, updated, update_bytes(job.plan) * updated)
+def _held_by(plan: Plan, scheme: Scheme, mine: tuple[LoweredStage, ...]) -> _Held:
+    """What a rank with some stages holds."""
+    updated = updated_at_once(plan, scheme.updated_parameters(held_by_zero(mine)))
+    states = _states(plan, scheme, mine)
+    return _Held(mine, states, updated, update_bytes(plan) * updated)
 
 
 def _states(plan: Plan, scheme: Scheme, stages: tuple[LoweredStage, ...]) -> States:

@@ -18,11 +18,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
+from operator import add
 
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.early_recomputation import is_first_kept
 from rehearsal.simulator.lowering.layers.shares import layer_share
 from rehearsal.simulator.lowering.replicas.scheme import Scheme
+from rehearsal.simulator.lowering.replicas.visited_passes import Visited
 from rehearsal.simulator.lowering.stage_work import LoweredStage, make_share
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
@@ -78,8 +80,7 @@ class Stretches:
         outputs: of stages that keep what they have sent [B].
         workspaces: of a layer's convolutions in a kind of pass; left out, none [B].
         new: gradients that a layer's backward allocates; left out, none [B].
-        effects: of passes, by what was asked for.
-        shared: the same by layers, which stages have in common.
+        effects: of passes, by their layers, which stages have in common.
     """
 
     plan: Plan
@@ -92,7 +93,6 @@ class Stretches:
     workspaces: Mapping[tuple[Layer, Kind], Bytes]
     new: Mapping[Layer, Bytes]
     effects: dict[tuple[object, ...], Effect] = field(default_factory=dict)
-    shared: dict[tuple[object, ...], Effect] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -107,10 +107,10 @@ class Stretches:
         is_early = plan.parallelism.recompute_early
         has_kept = is_first_kept(plan)
         undropped = plan_needs(plan, stages, "none") if has_kept or is_early else None
-        inputs = {low.stage.index: _input_bytes(plan, stages, low) for low in stages}
+        is_kept = plan.training.gradient_copies  # as only such libraries have them
+        inputs = _input_bytes(plan, stages) if is_early or is_kept else {}
         early = inputs if is_early else {}
         used = undropped if is_early and undropped else usual
-        is_kept = plan.training.gradient_copies  # as only such libraries have them
         outputs = {stage - 1: size for stage, size in inputs.items() if stage}
         kept = outputs if is_kept else {}
         new = new_gradients(plan, stages)
@@ -129,63 +129,58 @@ class Stretches:
             mine: its stages.
             row: its schedule.
         """
-        visits = tuple(self.scheme.visits(row, mine))
-        keeps_first = self.undropped is not None and is_first_kept(self.plan)
-        keys = [
-            (stage, kind, ends, has_fresh, keeps_first and microbatch == 0)
-            for (stage, kind, microbatch), ends, _, has_fresh, _ in visits
-        ]
-        known = self.effects
-        for key in set(keys).difference(known):
-            known[key] = self._effect(*key)
-        effects = [known[key] for key in keys]
-        kept = list(accumulate([each.change for each in effects], initial=0.0))
-        made = list(accumulate([each.gradients for each in effects], initial=0.0))
-        buffers = [visit.buffers for visit in visits]
+        actions, distinct, places = self.scheme.visits(row, mine)
+        effects = [self._effect(visit, is_kept=False) for visit in distinct]
+        buffers = [visit.buffers for visit in distinct]
+        if self.undropped is not None and is_first_kept(self.plan):
+            effects += [self._effect(visit, is_kept=True) for visit in distinct]
+            buffers *= 2
+            places = [
+                place + len(distinct) * (action.microbatch == 0)
+                for action, place in zip(actions, places, strict=True)
+            ]
+        changes, moments, sizes, gradients = zip(*effects, strict=True)
+        kept = list(accumulate([changes[i] for i in places], initial=0.0))
+        there = kept
+        made = [0.0] * len(kept)
+        if self.new:
+            made = list(accumulate([gradients[i] for i in places], initial=0.0))
+            there = list(map(add, kept, made))
         totals = [
-            now + new + effect.total + beside
-            for now, new, effect, beside in zip(
-                kept, made, effects, buffers, strict=False
-            )
+            now + sizes[i] + buffers[i] for now, i in zip(there, places, strict=False)
         ]
         peak, place = _first_most(totals)
         behind = _behind(mine)
         if behind:
             later = [
-                now + behind + beside if visit.action.kind == "F" else 0.0
-                for now, visit, beside in zip(kept[1:], visits, buffers, strict=True)
+                now + behind + buffers[i] if action.kind == "F" else 0.0
+                for now, action, i in zip(kept[1:], actions, places, strict=True)
             ]
             other, after = _first_most(later)
             if (other, -after) > (peak, -place):
-                now, action = kept[after + 1] + behind, visits[after].action
-                return Moment(now, buffers=buffers[after], action=action)
+                now, beside = kept[after + 1] + behind, buffers[places[after]]
+                return Moment(now, buffers=beside, action=actions[after])
         if peak <= 0:
             return Moment()
-        most = effects[place].most
-        return most._replace(
+        most = moments[places[place]]
+        return Moment(
             activations=kept[place] + most.activations,
+            working=most.working,
+            workspace=most.workspace,
+            buffers=buffers[places[place]],
+            action=actions[place],
+            layer=most.layer,
             gradients=made[place] + most.gradients,
-            buffers=buffers[place],
-            action=visits[place].action,
         )
 
-    def _effect(
-        self,
-        stage: int,
-        kind: Kind,
-        ends: tuple[int, int] | None,
-        has_fresh: bool,
-        is_kept: bool,
-    ) -> Effect:
+    def _effect(self, visit: Visited, *, is_kept: bool) -> Effect:
         """Effect of a pass through consecutive layers of a stage.
 
         Args:
-            stage: by number.
-            kind: of the pass.
-            ends: the first layer and the last; None for all.
-            has_fresh: whether gradients of weights are not among the buffers.
+            visit: the pass and the layers.
             is_kept: whether it is of the micro-batch of which nothing is dropped.
         """
+        (stage, kind, _), ends, _, has_fresh, _ = visit
         layers = self.stages[stage].stage.layers
         last = len(layers) - 1
         first, end = ends or (0, last)
@@ -195,7 +190,8 @@ class Stretches:
             early = self.early[stage] if end == last else 0.0
         output = self.outputs.get(stage) if first == 0 else None
         key = (chosen, kind, has_fresh, is_kept, early, output)
-        if key not in self.shared:
+        effect = self.effects.get(key)
+        if effect is None:
             needs = self.undropped if is_kept and self.undropped else self.usual
             stretch = tuple(
                 Need(layer, needs[layer], self.new.get(layer, 0.0)) for layer in chosen
@@ -204,10 +200,9 @@ class Stretches:
                 stretch = _early(stretch, early)
             if output is not None:
                 stretch = (_output(stretch[0].layer, output), *stretch)
-            self.shared[key] = effect_of(
-                stretch, kind, self.workspaces, has_fresh=has_fresh
-            )
-        return self.shared[key]
+            effect = effect_of(stretch, kind, self.workspaces, has_fresh=has_fresh)
+            self.effects[key] = effect
+        return effect
 
 
 def _early(needs: tuple[Need, ...], size: Bytes) -> tuple[Need, ...]:
@@ -249,11 +244,11 @@ def _first_most(totals: list[Bytes]) -> tuple[Bytes, int]:
     return most, totals.index(most) if totals else 0
 
 
-def _input_bytes(
-    plan: Plan, stages: tuple[LoweredStage, ...], low: LoweredStage
-) -> Bytes:
-    """Input of a stage of one micro-batch; samples are not counted [B]."""
-    if low.stage.index == 0:
-        return 0.0
-    share, last = make_share(plan), stages[low.stage.index - 1].stage.layers[-1]
-    return share.element * share.samples * last.output_elements / share.sequence
+def _input_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> dict[int, Bytes]:
+    """Input of each stage for one micro-batch; samples are not counted [B]."""
+    share = make_share(plan)
+    elements = [0, *(low.stage.layers[-1].output_elements for low in stages[:-1])]
+    return {
+        stage: share.element * share.samples * each / share.sequence
+        for stage, each in enumerate(elements)
+    }

@@ -10,7 +10,7 @@ Limits: this is a floor for the whole step, so contention within a part of it is
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 
 from rehearsal.simulator.lowering.known import known_workload
@@ -62,26 +62,21 @@ def nic_wait(
 def _message_time(job: Job) -> Seconds:
     """Upper bound on the time of a node's messages, one after the other [s]."""
     slowdown = 1 + job.profile.overlap_slowdown
-    times = {
-        body: price.communication + slowdown * price.hidden
-        for body, price in job.prices.items()
-    }
-    ranks = [0.0] * len(job.workload.roles)
-    for op in job.workload.ops:
-        if time := times[op.body]:
-            for rank in op.ranks:
-                ranks[rank] += time
+    times = [0.0] * len(job.workload.roles)
+    for body, ranks, count in job.workload.calls():
+        price = job.prices[body]
+        for rank in ranks:
+            times[rank] += count * (price.communication + slowdown * price.hidden)
     degrees, per_node = job.pricer.degrees, job.cluster.devices_per_node
     shares_nodes = degrees.has_near_stages or degrees.plane % per_node
-    return max(ranks) * (min(degrees.pipeline, per_node) if shares_nodes else 1)
+    return max(times) * (min(degrees.pipeline, per_node) if shares_nodes else 1)
 
 
 def _port_bytes(step: ScheduledPlan) -> dict[_Port, Bytes]:
     """Bytes that enter and leave the first nodes of each stage [B]."""
     workload = known_workload(step.plan, step.stages, step.rows)
     sizes: dict[tuple[int, _Kind], Bytes] = defaultdict(float)
-    runs = Counter((op.body, op.ranks[0]) for op in workload.ops)
-    for (body, stage), number in runs.items():
+    for body, (stage, *_), number in workload.calls():
         for item, _, count in leaves(body.items, body.phase):
             sent = item.message if isinstance(item, Beside) else item
             if isinstance(sent, Message) and sent.time is None and not sent.sends:

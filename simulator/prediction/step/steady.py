@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import ceil, inf
+from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -38,7 +39,7 @@ from rehearsal.simulator.prediction.step.job import (
 from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
-from rehearsal.simulator.primitives.workload import Workload
+from rehearsal.simulator.primitives.workload import Outline
 from rehearsal.topologies.units import Ratio, Seconds
 
 _ROUNDING: Ratio = 1e-12  # of a step, in the time of each op
@@ -251,8 +252,8 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
     return _Period(time, tuple(windows))
 
 
-# They follow from the ops alone, which many points of a sweep share.
-_KNOWN_REPEATS: WeakKeyDictionary[Workload, dict[tuple[int, ...], list[_Repeats]]] = (
+# They follow from the outline alone, which many layouts share.
+_KNOWN_REPEATS: WeakKeyDictionary[Outline, dict[tuple[int, ...], list[_Repeats]]] = (
     WeakKeyDictionary()
 )
 
@@ -261,7 +262,7 @@ def _all_repeats(run: Run, less: ScheduledPlan) -> list[_Repeats]:
     """Where the program of each rank repeats; empty unless all of them do."""
     rows = zip(run.job.rows, less.rows, strict=True)
     passes = tuple(len(row) - len(shorter) for row, shorter in rows)
-    known = _KNOWN_REPEATS.setdefault(run.job.workload, {})
+    known = _KNOWN_REPEATS.setdefault(run.job.workload.outline, {})
     if passes not in known:
         found = [_repeats(run, rank, count) for rank, count in enumerate(passes)]
         ranks = [each for each in found if each is not None]
@@ -275,7 +276,7 @@ def _may_extrapolate_backlog(short: Run, plan: Plan) -> bool:
     if len(job.workload.roles) > 1 or job.routed is not None:
         return False
     microbatches = sum(action.kind == "F" for action in job.rows[0])
-    return len(job.workload.ops) * plan.num_microbatches > _MOST_OPS * microbatches
+    return len(short.graph.busy) * plan.num_microbatches > _MOST_OPS * microbatches
 
 
 def _backlog_period(run: Run, less: ScheduledPlan) -> _Period | None:
@@ -359,17 +360,22 @@ def _is_periodic(
     ready, end = run.times.ready, run.times.end
     begin, middle = drain - 2 * time + rounding, drain - time - rounding
     program, first = rank.program, rank.first
-    if any(end[index] > begin for index in program[:first]):
+    of_ops = itemgetter(*program[: rank.last + rank.length])
+    ends, second = of_ops(end), first + rank.length
+    if (
+        max(ends[:first], default=-inf) > begin
+        or max(ends[first:second]) > begin + time
+    ):
         return False
-    if any(end[index] > begin + time for index in program[first : first + rank.length]):
-        return False
-    for moments in (ready, end):
-        for one, other in rank.pairs():
-            early, late = moments[one], moments[other] - time
-            if -rounding <= late - early <= rounding:
-                continue
+    for moments in (of_ops(ready), ends):
+        for early, next_round in zip(moments[first:], moments[second:], strict=False):
+            late = next_round - time
             # With a backlog the two can lie on either side of the period.
-            if min(early, late) < middle and max(early, late) > begin:
+            if (
+                (early < middle or late < middle)
+                and (early > begin or late > begin)
+                and abs(late - early) > rounding
+            ):
                 return False
     return True
 
@@ -380,23 +386,31 @@ def _is_host_steady(run: Run, rank: _Repeats, time: Seconds, rounding: Seconds) 
     A host that gains on its device in every round may still delay the end of a short
     step, but not that of a long one.
     """
-    graph, times = run.graph, run.times
-    host, host_waits, host_start = graph.host, graph.host_waits, times.host_start
-    free, issues = 0.0, []
-    for index in rank.program:
-        issues.append(free)
-        free = (host_start[index] if host_waits[index] else free) + host[index]
-    last = rank.last - 1
-    gain = time - (issues[last + rank.length] - issues[last])
+    graph, times, last = run.graph, run.times, rank.last - 1
+    issue = _host_free(run, rank.program, last)
+    gain = time - (_host_free(run, rank.program, last + rank.length) - issue)
     if gain <= rounding:
         return gain >= -rounding
-    for index, issue in zip(rank.program[last:], issues[last:], strict=True):
+    for index in rank.program[last:]:
         lead = max(graph.host[index], graph.issued[index] - graph.busy[index])
         if issue + lead > times.ready[index]:
             return False
         if graph.host_waits[index]:
             break
+        issue += graph.host[index]
     return True
+
+
+def _host_free(run: Run, program: list[int], place: int) -> Seconds:
+    """When a host has issued the ops before a place of its program [s]."""
+    graph, start, free = run.graph, 0, 0.0
+    for before in reversed(range(place)):
+        if graph.host_waits[program[before]]:
+            start, free = before, run.times.host_start[program[before]]
+            break
+    for index in program[start:place]:
+        free += graph.host[index]
+    return free
 
 
 def _middle(run: Run, rank: int, passes: int) -> tuple[int, int] | None:
@@ -405,10 +419,10 @@ def _middle(run: Run, rank: int, passes: int) -> tuple[int, int] | None:
     None if its passes do not come in rounds there.
     """
     job = run.job
-    row, ops = job.rows[rank], job.workload.ops
+    row, all_names = job.rows[rank], job.workload.outline.names
     place = (len(row) + passes) // 2
     one, other = row[place - passes], row[place]
     if one[:2] != other[:2]:
         return None
-    names = [ops[index].name for index in run.graph.programs[rank]]
+    names = [all_names[index] for index in run.graph.programs[rank]]
     return names.index(str(one)), names.index(str(other))

@@ -18,8 +18,8 @@ def step_time(job: Job, times: Times) -> Seconds:
         return max(times.end)
     begins = step_begins(job, times)
     ends = [0.0] * len(begins)
-    for op, end in zip(job.workload.ops, times.end, strict=True):
-        for rank in op.ranks:
+    for ranks, end in zip(job.workload.outline.ranks, times.end, strict=True):
+        for rank in ranks:
             ends[rank] = max(ends[rank], end)
     return max(end - begin for begin, end in zip(begins, ends, strict=True))
 
@@ -30,7 +30,7 @@ def step_begins(job: Job, times: Times) -> tuple[Seconds, ...]:
     if not job.plan.training.post_validation:
         return (0.0,) * ranks
     begins = [float("inf")] * ranks
-    for op, ready in zip(job.workload.ops, times.ready, strict=True):
-        for rank in op.ranks:
+    for of_op, ready in zip(job.workload.outline.ranks, times.ready, strict=True):
+        for rank in of_op:
             begins[rank] = min(begins[rank], ready)
     return tuple(begins)

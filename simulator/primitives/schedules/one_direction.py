@@ -13,7 +13,9 @@ table 5.
 
 from __future__ import annotations
 
-from rehearsal.simulator.primitives.schedules.actions import Action, Row
+from functools import lru_cache
+
+from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
 
 
 def gpipe(rank: int, microbatches: int) -> Row:
@@ -48,15 +50,22 @@ def interleaved(
     """
     total = microbatches * chunks
     stages = range(rank, pipeline * chunks, pipeline)
-    groups = [range(i, i + pipeline) for i in range(0, microbatches, pipeline)]
-    forwards = [Action(s, "F", i) for group in groups for s in stages for i in group]
-    backwards = [
-        Action(s, "B", i) for group in groups for s in reversed(stages) for i in group
-    ]
+    forwards: list[Action] = []
+    backwards: list[Action] = []
+    for first in range(0, microbatches, pipeline):
+        for stage, mirrored in zip(stages, reversed(stages), strict=True):
+            forwards += _group(stage, "F", first, pipeline)
+            backwards += _group(mirrored, "B", first, pipeline)
     warm_up = (pipeline - rank - 1) * 2 + (chunks - 1) * pipeline + is_paired
     if microbatches == pipeline:
         warm_up = total
     return _alternate(forwards, backwards, min(warm_up, total))
+
+
+@lru_cache(maxsize=4096)
+def _group(stage: int, kind: Kind, first: int, size: int) -> Row:
+    """Passes of consecutive micro-batches, which schedules of any length share."""
+    return tuple(Action(stage, kind, i) for i in range(first, first + size))
 
 
 def zero_bubble(rank: int, pipeline: int, microbatches: int, depth: int) -> Row:
@@ -86,7 +95,7 @@ def zero_bubble(rank: int, pipeline: int, microbatches: int, depth: int) -> Row:
 
 def _alternate(forwards: list[Action], backwards: list[Action], warm_up: int) -> Row:
     """Row of `warm_up` forwards, pairs of forward and backward, and last backwards."""
-    row = forwards[:warm_up]
-    for forward, backward in zip(forwards[warm_up:], backwards, strict=False):
-        row += [forward, backward]
-    return (*row, *backwards[len(forwards) - warm_up :])
+    pairs = len(forwards) - warm_up
+    steady = forwards[warm_up:] * 2
+    steady[::2], steady[1::2] = forwards[warm_up:], backwards[:pairs]
+    return (*forwards[:warm_up], *steady, *backwards[pairs:])

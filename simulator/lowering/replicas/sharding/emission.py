@@ -88,10 +88,19 @@ class ShardedPasses:
         visits = visits_of(rule, step.rows[rank], parts)
         return cls(step, rank, rule, visits, Order(rule, visits))
 
-    @property
-    def num_plain(self) -> int:
-        """None: each may gather what it needs, and divide what it has [1]."""
-        return 0
+    def skip_plain(self, start: int) -> int:
+        """Skip whole passes that wait for no reduction; return the next one's index.
+
+        The rank's last pass is never skipped, because casts may follow it.
+        """
+        if len(self.unawaited) > self.rule.is_overlapped:
+            return start
+        visits, place, last = self.visits, self.place, len(self.visits) - 1
+        while place < last and visits[place].part is None:
+            place += 1
+        stop = start + place - self.place
+        self.place, self.num_gathered = place, max(self.num_gathered, place)
+        return stop
 
     @property
     def last_sums(self) -> tuple[Hashable, ...]:
@@ -201,7 +210,7 @@ class ShardedPasses:
         waits: bool,
     ) -> None:
         gathered = ("gather", self.rank, self.place)
-        if gathered in emitter.index:
+        if gathered in emitter.drafts:
             after = (*after, gathered)
         after = (*after, *self._awaited())
         low = self.step.stages[visit.action.stage]

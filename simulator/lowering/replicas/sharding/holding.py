@@ -20,14 +20,22 @@ from rehearsal.simulator.lowering.replicas.sharding.units import (
     has_root_embeddings,
     parts_of,
 )
-from rehearsal.simulator.lowering.replicas.sharding.visits import held_bytes, visits_of
+from rehearsal.simulator.lowering.replicas.sharding.visits import (
+    Visit,
+    held_bytes,
+    visits_of,
+)
 from rehearsal.simulator.lowering.replicas.states import (
     States,
     held_by_zero,
     kept_precision,
     whole_states,
 )
-from rehearsal.simulator.lowering.replicas.visited_passes import LiveBuffers, Visited
+from rehearsal.simulator.lowering.replicas.visited_passes import (
+    LiveBuffers,
+    Visited,
+    Visits,
+)
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
@@ -95,7 +103,7 @@ def updated_part(rule: Sharding, held: Mapping[int, Held]) -> Count:
 
 def divided_visits(
     plan: Plan, rule: Sharding, row: Row, stages: tuple[LoweredStage, ...]
-) -> Iterator[Visited]:
+) -> Visits:
     """A rank's passes in the parts between which it gathers or reduces."""
     # Stage 2 reduces and frees gradients bucket by bucket even where the backward pass
     # waits for that; only the timing may take those messages as one.
@@ -109,17 +117,26 @@ def divided_visits(
     sizes = held_bytes(rule, visits, saved, parameters)
     if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
         sizes = tuple(map(add, sizes, lingering_bytes(plan, visits, stages)))
+    return Visits.of(_visited(rule, visits, sizes))
+
+
+def _visited(
+    rule: Sharding, visits: tuple[Visit, ...], sizes: tuple[Bytes, ...]
+) -> Iterator[Visited]:
+    """Visits with the size of their buffers, and the part of it that is in use."""
     before = 0.0
     for place, (visit, buffers) in enumerate(zip(visits, sizes, strict=True)):
         part = visit.part
-        is_sent = visit.is_reduced and part is not None and part.unit.stage == 3
         ends = None if part is None else (part.first, part.last)
-        sent = part.unit if part and is_sent else None
-        following = visits[place + 1 : place + 1 + rule.prefetch] if sent else ()
+        if part is None or not visit.is_reduced or part.unit.stage < 3:
+            before = 0.0
+            yield Visited(visit.action, ends, buffers)
+            continue
+        following = visits[place + 1 : place + 1 + rule.prefetch]
         ahead = sum(v.part.unit.gathered for v in following if v.part and v.is_gathered)
-        live = _live_buffers(rule, sent, buffers, before, ahead) if sent else None
-        before = sent.parameters if sent else 0.0
-        yield Visited(visit.action, ends, buffers, not is_sent, live)
+        live = _live_buffers(rule, part.unit, buffers, before, ahead)
+        before = part.unit.parameters
+        yield Visited(visit.action, ends, buffers, has_fresh=False, live=live)
 
 
 def _live_buffers(

@@ -7,7 +7,6 @@ after the rest. What pads tensors to equal parts is sent with them.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -38,8 +37,8 @@ def gathering(rule: Sharding, unit: Unit) -> tuple[Message, ...]:
     message = Message("parameters", "all-gather", "shard", rule.element)
     return _divided(
         rule,
-        replace(unit, experts=unit.experts + unit.frozen_experts),
         (*unit.weights, *unit.frozen_parts) if rule.gathers_weights else sizes,
+        unit.experts + unit.frozen_experts,
         message,
     )
 
@@ -69,7 +68,7 @@ def reductions(rule: Sharding, unit: Unit) -> tuple[Reduction, ...]:
     sizes = (*weights, _dense(unit) + unit.padding - sum(weights))
     pattern: Pattern = "all-reduce" if rule.sums_whole else "reduce-scatter"
     message = Message("gradients", pattern, "shard", rule.sent)
-    scattered = _divided(rule, unit, sizes, message)
+    scattered = _divided(rule, sizes, unit.experts, message)
     found = [Reduction("reduce", scattered)] if scattered else []
     if rule.copies > 1:
         part = (_dense(unit) + unit.padding) / rule.shards
@@ -111,22 +110,20 @@ def _dense(unit: Unit) -> Count:
 
 
 def _divided(
-    rule: Sharding, unit: Unit, sizes: tuple[Count, ...], each: Message
+    rule: Sharding, sizes: tuple[Count, ...], of_experts: Count, each: Message
 ) -> tuple[Message, ...]:
     """A unit's messages over the ranks that divide it; none over one rank.
 
     Args:
         rule: how states are divided.
-        unit: whose messages they are.
         sizes: parameters of the dense ones [1].
+        of_experts: parameters of experts that not all replicas hold [1].
         each: one of them, with the size of a parameter.
     """
-    dense = [replace(each, size=each.size * size) for size in sizes]
-    experts = replace(
-        each,
-        name=f"expert {each.name}",
-        axis=rule.expert_axis,
-        size=each.size * unit.experts,
+    name, pattern = each.name, each.pattern
+    dense = [Message(name, pattern, each.axis, each.size * size) for size in sizes]
+    experts = Message(
+        f"expert {name}", pattern, rule.expert_axis, each.size * of_experts
     )
     sent = (*((one, rule.shards) for one in dense), (experts, rule.expert_shards))
     return tuple(message for message, ranks in sent if ranks > 1 and message.size)

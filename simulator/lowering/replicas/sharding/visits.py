@@ -13,13 +13,12 @@ Source: of torch's pipelines, `PipelineStage.backward_maybe_with_nosync` of torc
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from itertools import accumulate, chain, groupby, pairwise
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from itertools import accumulate, groupby, pairwise, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.pipeline import last_gradients
+from rehearsal.simulator.lowering.plain_passes import last_gradients
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.sharding.units import Part, Unit
 from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
@@ -64,20 +63,31 @@ def visits_of(
         parts: of its stages, in forward order.
     """
     ends = _ends(row) if rule.is_reduced_in_runs else last_gradients(row).values()
-    walk = _Walk(rule, frozenset(ends))
-    if _is_calm(rule, parts):
-        return tuple(chain.from_iterable(_calm_visits(walk, row, parts)))
-    order = [
-        (action, part)
-        for action in row
-        for part in _ordered(parts[action.stage], action.kind)
-    ]
-    following = [*order[1:], None]
-    found = [walk.visit(*one, then) for one, then in zip(order, following, strict=True)]
-    joined: list[Visit] = []
-    for _, of_pass in groupby(found, key=attrgetter("action")):
-        joined += _joined(list(of_pass))
-    return tuple(joined)
+    last, is_calm = frozenset(ends), _is_calm(rule, parts)
+    under_way: dict[int, set[int]] = {stage: set() for stage in parts}
+    state = _State(frozenset(), frozenset())
+    # A pass does the same in the same situation, whatever its micro-batch.
+    known: dict[Hashable, tuple[list[Visit], _State]] = {}
+    visits = []
+    for action, following in zip_longest(row, row[1:]):
+        stage, kind, microbatch = action
+        is_last = action in last
+        if is_calm and not is_last:
+            visits.append(Visit(action, None, is_gathered=False, is_reduced=False))
+            continue
+        if kind == "F":
+            under_way[stage].add(microbatch)
+        else:
+            under_way[stage].discard(microbatch)
+        turns = following and following.stage == stage and following.kind != "F"
+        situation = is_last, not under_way[stage], kind == "F" and bool(turns)
+        key = (stage, kind, situation, state)
+        if key not in known:
+            walk = _Walk(rule, action, *situation, state)
+            known[key] = walk.through(parts[stage]), walk.state
+        found, state = known[key]
+        visits += [Visit(action, *visit[1:]) for visit in found]
+    return tuple(visits)
 
 
 def _joined(visits: list[Visit]) -> list[Visit]:
@@ -95,18 +105,6 @@ def _is_calm(rule: Sharding, parts: Mapping[int, tuple[Part, ...]]) -> bool:
     return not rule.gathers_in_forward and all(unit.stage < 2 for unit in units)
 
 
-def _calm_visits(
-    walk: _Walk, row: Row, parts: Mapping[int, tuple[Part, ...]]
-) -> Iterator[Iterable[Visit]]:
-    """Visits of each pass of such a rank, of which only the last are looked into."""
-    for action in row:
-        if action in walk.last:
-            ordered = _ordered(parts[action.stage], action.kind)
-            yield _joined([walk.visit(action, part, None) for part in ordered])
-        else:
-            yield (Visit(action, None, is_gathered=False, is_reduced=False),)
-
-
 def _ends(row: Row) -> Iterator[Action]:
     """Last pass of each run of them that makes gradients of one stage."""
     making = [action for action in row if action.kind in {"B", "W"}]
@@ -114,20 +112,20 @@ def _ends(row: Row) -> Iterator[Action]:
         yield list(run)[-1]
 
 
-def _ordered(parts: tuple[Part, ...], kind: Kind) -> tuple[Part, ...]:
-    return parts if kind == "F" else tuple(reversed(parts))
-
-
 class _Units:
     """Units, and what they have together, which is asked more often than it changes."""
 
-    def __init__(self, size: Callable[[Unit], Count]) -> None:
-        self._units: set[Unit] = set()
-        self._parameters: Count | None = 0.0
+    def __init__(self, units: frozenset[Unit], size: Callable[[Unit], Count]) -> None:
+        self._units = set(units)
+        self._parameters: Count | None = None if units else 0.0
         self._size = size
 
     def __contains__(self, unit: Unit) -> bool:
         return unit in self._units
+
+    def frozen(self) -> frozenset[Unit]:
+        """The units that are there now."""
+        return frozenset(self._units)
 
     def add(self, unit: Unit) -> None:
         """Take one in."""
@@ -149,41 +147,65 @@ class _Units:
         return self._parameters
 
 
-@dataclass(slots=True)
-class _Walk:
-    """What is gathered, and which micro-batches are under way, at a moment.
+class _State(NamedTuple):
+    """The units of a rank between two passes.
 
     Fields:
-        rule: how states are divided.
-        last: passes after which gradients that were kept are reduced.
         there: units that are gathered.
-        under_way: (stage, micro-batch) between forward and backward.
         summed: units with gradients of some micro-batches and not of all.
     """
 
-    rule: Sharding
-    last: frozenset[Action]
-    there: _Units = field(default_factory=lambda: _Units(attrgetter("gathered")))
-    under_way: set[tuple[int, int]] = field(default_factory=set)
-    summed: _Units = field(default_factory=lambda: _Units(attrgetter("parameters")))
+    there: frozenset[Unit]
+    summed: frozenset[Unit]
 
-    def visit(
-        self, action: Action, part: Part, then: tuple[Action, Part] | None
-    ) -> Visit:
-        """The next visit; `then` is what follows it."""
-        unit = part.unit
-        place = (action.stage, action.microbatch)
-        if action.kind == "F":
-            self.under_way.add(place)
-        else:
-            self.under_way.discard(place)
+
+class _Walk:
+    """Follows one pass through its parts.
+
+    Fields:
+        rule: how states are divided.
+        action: the pass.
+        is_last: whether gradients that were kept are reduced in it.
+        is_idle: whether it leaves no micro-batch under way in its stage.
+        turns: whether it is a forward, and a backward of its stage follows at once.
+        there, summed: as in `_State`.
+    """
+
+    def __init__(  # noqa: PLR0913, PLR0917 - its fields
+        self,
+        rule: Sharding,
+        action: Action,
+        is_last: bool,
+        is_idle: bool,
+        turns: bool,
+        state: _State,
+    ) -> None:
+        self.rule, self.action = rule, action
+        self.is_last, self.is_idle, self.turns = is_last, is_idle, turns
+        self.there = _Units(state.there, attrgetter("gathered"))
+        self.summed = _Units(state.summed, attrgetter("parameters"))
+
+    @property
+    def state(self) -> _State:
+        """The units after the visits so far."""
+        return _State(self.there.frozen(), self.summed.frozen())
+
+    def through(self, parts: tuple[Part, ...]) -> list[Visit]:
+        """Visits of the pass, given the parts of its stage in forward order."""
+        ordered = parts if self.action.kind == "F" else parts[::-1]
+        turning = parts[-1] if self.turns else None
+        return _joined([self._visit(part, is_next=part is turning) for part in ordered])
+
+    def _visit(self, part: Part, *, is_next: bool) -> Visit:
+        """The next visit; `is_next` says whether the part's backward follows it."""
+        action, unit = self.action, part.unit
         needs = self._gathers(unit) and action.kind in _NEEDING[unit.stage]
         needs = needs and (action.kind == "F" or unit.is_in_backward)
         is_gathered = bool(needs and unit.gathered and unit not in self.there)
         if is_gathered:
             self.there.add(unit)
         held = self.there.parameters
-        if self._is_dropped(action, part, then):
+        if self._is_dropped(action, part, is_next=is_next):
             self.there.discard(unit)
         is_reduced = bool(
             self._reduces(action, unit) and part.is_owner and unit.parameters
@@ -199,8 +221,8 @@ class _Walk:
     def _reduces(self, action: Action, unit: Unit) -> bool:
         """Whether a unit's gradients are reduced in a pass."""
         makes = action.kind in {"B", "W"}
-        is_last = action in self.last
-        return makes and (is_last or not self.rule.keeps_whole_gradients(unit.stage))
+        is_due = self.is_last or not self.rule.keeps_whole_gradients(unit.stage)
+        return makes and is_due
 
     def _summed(self, action: Action, unit: Unit) -> Count:
         """Whole gradients that are there during a visit, where not always all are."""
@@ -209,22 +231,18 @@ class _Walk:
             self.summed.add(unit)
         return self.summed.parameters
 
-    def _is_dropped(
-        self, action: Action, part: Part, then: tuple[Action, Part] | None
-    ) -> bool:
+    def _is_dropped(self, action: Action, part: Part, *, is_next: bool) -> bool:
         """Whether a unit is dropped after a visit."""
         if part.unit.stage < 3 or not part.is_owner or action.kind == "W":
             return False
-        is_idle = all(stage != action.stage for stage, _ in self.under_way)
         if action.kind == "F":
-            is_next = then is not None and then[1] is part and then[0].kind != "F"
             is_kept = part.unit.is_root or (is_next and not self.rule.stays_behind)
             return part.unit.is_resharded and not is_kept
         if self.rule.stays_behind:
             return False
         if part.unit.is_root:
-            return is_idle
-        return part.unit.is_resharded or (is_idle and not self.rule.is_lasting)
+            return self.is_idle
+        return part.unit.is_resharded or (self.is_idle and not self.rule.is_lasting)
 
 
 class Order:
@@ -280,12 +298,13 @@ def held_bytes(
         most = max((one + then for one, then in pairwise(buckets)), default=0.0)
         return tuple(min(rule.gradient * most + each, saved) for each in whole)
     order = Order(rule, visits)
+    gathered = [_gathered(visit) for visit in visits]
     found: list[Bytes] = []
     before = 0.0
     for place, reduced in enumerate(_scattered(rule, visits)):
         visit = visits[place]
-        ahead = (visits[each] for each in order.ahead(place, rule.prefetch))
-        held = rule.element * (visit.held + sum(_gathered(each) for each in ahead))
+        ahead = sum(map(gathered.__getitem__, order.ahead(place, rule.prefetch)))
+        held = rule.element * (visit.held + ahead)
         held += rule.gradient * max(reduced, before) + whole[place]
         if visit.part and visit.part.unit.stage == rule.stage:
             held += rule.element * reduced
