@@ -226,3 +226,24 @@ def test_points_that_do_not_fit_are_told_apart(gpt, tmp_path, weak):
     assert {p.status for p in scaling.points} == {"out_of_memory", "completed"}
     scaling.plot(tmp_path / "curve.svg")
     assert "out of memory" in words_of(tmp_path / "curve.svg")
+
+
+def test_a_pass_on_a_graph_is_one_box_as_on_the_switch(gpt):
+    plan = gpt.replace(
+        {
+            "model.layers": 4,
+            "parallelism.tensor": 4,
+            "parallelism.pipeline": 2,
+            "parallelism.data": None,
+            "cluster.nodes": 4,
+            "cluster.devices_per_node": 2,
+            "batch.global": 4,
+            "batch.micro": 1,
+        }
+    )
+    star = plan.replace({"cluster.network.topology": "star"})
+    labels = [
+        sorted(text.get_text() for text in plot_timeline(simulate(each)).axes[0].texts)
+        for each in (plan, star)
+    ]
+    assert labels[0] == labels[1] == sorted("0123" * 4)

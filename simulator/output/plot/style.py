@@ -91,6 +91,10 @@ def svg_of(figure: Figure) -> str:
     text = io.StringIO()
     metadata = dict.fromkeys(("Creator", "Date", "Format", "Type"))
     with mpl.rc_context(STYLE):
+        if layout := figure.get_layout_engine():
+            # Otherwise `savefig` draws everything twice, once to find the layout.
+            layout.execute(figure)
+            figure.set_layout_engine(None)
         figure.savefig(text, format="svg", transparent=True, metadata=metadata)
     drawn = text.getvalue()
     return drawn[drawn.index("<svg") :]

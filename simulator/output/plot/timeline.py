@@ -10,9 +10,11 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator
 
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.patches import Patch
+from matplotlib.patches import Patch, PathPatch
+from matplotlib.path import Path
 
 from rehearsal.simulator.output.plot.style import (
     INK,
@@ -66,6 +68,8 @@ def plot_timeline(
 def _timeline(result: Prediction) -> Figure:
     ranks = min(len(result.timeline.roles), _MAX_RANKS)
     spans = [s for s in result.timeline.spans if s.rank < ranks and s.end > s.start]
+    if result.routed:
+        spans = _whole_passes(spans)
     windows = list(_windows(spans, result.timeline.step_time))
     # Stacked panels get the full width; deep pipelines need the height for ranks.
     rows, columns = (len(windows), 1) if ranks <= _MAX_STACKED else (1, len(windows))
@@ -92,6 +96,22 @@ def _timeline(result: Prediction) -> Figure:
     ]
     figure.legend(handles=handles, loc="outside lower left", ncols=4, handlelength=0.9)
     return figure
+
+
+def _whole_passes(spans: list[Span]) -> list[Span]:
+    """Join the parts of each pass, which a graph splits at every collective."""
+    joined: list[Span] = []
+    latest: dict[int, int] = {}  # index of each rank's last compute span
+    for span in spans:
+        if span.stream == "compute":
+            last = joined[latest[span.rank]] if span.rank in latest else None
+            if last and last.end == span.start and last.op.name == span.op.name:
+                # The last part has the pass's phase: recomputation comes first.
+                joined[latest[span.rank]] = span._replace(start=last.start)
+                continue
+            latest[span.rank] = len(joined)
+        joined.append(span)
+    return joined
 
 
 def _windows(
@@ -127,23 +147,28 @@ def _draw_window(
     digit: float,
 ) -> None:
     start, end = window
-    boxes: dict[tuple[int, str, str], list[tuple[float, float]]] = defaultdict(list)
+    boxes: dict[tuple[str, str], list[list[tuple[float, float]]]] = defaultdict(list)
     for span in spans:
         if span.end <= start or span.start >= end:
             continue
-        begin, stop = number_in(span.start, unit), number_in(span.end, unit)
-        key = span.rank, span.stream, span.op.body.phase
-        boxes[key].append((begin, stop - begin))
+        left, right = number_in(span.start, unit), number_in(span.end, unit)
+        offset, height = _LANES[span.stream]
+        top, bottom = span.rank + offset, span.rank + offset + height
+        colour = _PHASES[span.op.body.phase][1]
+        edge = "white"
+        if span.stream.startswith("send"):
+            edge = colour  # keeps a short message visible
+        elif span.end - span.start < (end - start) * digit / 2:
+            edge = "none"  # white edges would hide the box
+        corners = [(left, top), (left, bottom), (right, bottom), (right, top)]
+        boxes[colour, edge].append(corners)
         if span.stream == "compute":
             _name_pass(axes, span, window, unit, digit)
-    for (rank, stream, phase), ranges in boxes.items():
-        offset, height = _LANES[stream]
-        colour = _PHASES[phase][1]
-        axes.broken_barh(
-            ranges, (rank + offset, height), facecolors=colour,
-            # Messages can be short: their edge keeps them visible.
-            edgecolors=colour if stream.startswith("send") else "white", linewidth=0.4,
-        )  # fmt: skip
+    # One path for each style: a collection would write the style for every box.
+    for (colour, edge), polygons in boxes.items():
+        path = Path.make_compound_path_from_polys(np.array(polygons))
+        patch = PathPatch(path, facecolor=colour, edgecolor=edge, linewidth=0.4)
+        axes.add_artist(patch).set_in_layout(False)
     axes.set_xlim(number_in(start, unit), number_in(end, unit))
     axes.spines["left"].set_visible(False)
     axes.tick_params(axis="y", length=0)
@@ -172,6 +197,7 @@ def _name_pass(
         axes.text(
             middle, span.rank + _MIDDLE, number, ha="center", va="center", fontsize=8,
             color=readable_on(_PHASES[span.op.body.phase][1]), clip_on=True,
+            in_layout=False,
         )  # fmt: skip
 
 
