@@ -8,7 +8,7 @@ trace does, waits for all rounds.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from functools import cache, partial
 from typing import Any, TypeVar
 
@@ -25,6 +25,7 @@ from rehearsal.simulator.prediction.step.scheduling import scheduled
 from rehearsal.simulator.prediction.step.steady import Steady, Window
 
 K = TypeVar("K")
+T = TypeVar("T")
 Ran = tuple[Job, Timeline]
 """A job and how it went."""
 
@@ -46,6 +47,14 @@ class Rounds:
     rest: int
     windows: tuple[Window, ...] = ()
     lag: float = 0.0
+    _derived: dict[object, Any] = field(default_factory=dict, init=False, repr=False)
+
+    def derived(self, function: Callable[[Rounds], T]) -> T:
+        """`function(self)`, computed once: reports ask again, and it reads every op."""
+        if function not in self._derived:
+            self._derived[function] = function(self)
+        value: T = self._derived[function]
+        return value
 
     def total(self, sums: Callable[[Job, Timeline], Mapping[K, Any]]) -> dict[K, Any]:
         """Sums over the long step; whole numbers stay whole.
@@ -53,9 +62,16 @@ class Rounds:
         Args:
             sums: over a short one.
         """
+        if sums not in self._derived:
+            self._derived[sums] = self._total(sums)
+        return dict(self._derived[sums])
+
+    def _total(
+        self, sums: Callable[[Job, Timeline], Mapping[K, Any]]
+    ) -> Mapping[K, Any]:
         few = sums(*self.few)
         if not self.rest:
-            return dict(few)
+            return few
         more = sums(*self.one_more)
         return {
             key: few.get(key, 0) + self.rest * (value - few.get(key, 0))

@@ -173,7 +173,7 @@ class Prediction:
     @property
     def messages(self) -> tuple[list[Messages], Seconds]:
         """Communication by kind, and the compute slowdown from overlap [s]."""
-        rows, slowed = rounds_messages(self.known_from)
+        rows, slowed = self.known_from.derived(rounds_messages)
         return [*rows, *(self.run.messages if self.run else ())], slowed
 
     def to_json(self) -> dict[str, Any]:
