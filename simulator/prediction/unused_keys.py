@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.planning.ideal_switch import on_a_switch
 from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
@@ -180,7 +181,7 @@ def unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dict[str
     if not _is_quick(plan):
         # What these keys do is independent of the topology.
         uncertain = [key for key in uncertain if key.path[0] in {"model", "training"}]
-        plan = _on_a_switch(plan) if uncertain else plan
+        plan = on_a_switch(plan) if uncertain else plan
         if not _is_quick(plan):
             return unused
 
@@ -243,20 +244,6 @@ def _is_quick(plan: Plan) -> bool:
     sync = plan.synchronization
     steps = sync.period * sync.global_period * plan.num_microbatches
     return plan.world_size <= _MOST_DEVICES and steps <= _MOST_STEPS
-
-
-def _on_a_switch(plan: Plan) -> Plan:
-    """The plan on a non-blocking switch without cross traffic, if that is valid."""
-    changes: dict[str, Any] = {"cluster.node": None, "cluster.background": None}
-    if network := plan.cluster.network:
-        of_nics = {"link", "adapters_per_node", "bandwidth", "latency"}
-        changes["cluster.network"] = network.model_dump(
-            include=of_nics, exclude_none=True
-        )
-    try:
-        return plan.replace(changes)
-    except RehearsalError:
-        return plan
 
 
 def _tried(

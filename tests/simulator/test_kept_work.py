@@ -146,7 +146,13 @@ def on_a_leaf_spine(**changes):
     tables = {
         "model": {"name": "gpt2"},
         "batch": {"global": 256, "micro": 1},
-        "cluster": {"device": "h100", "nodes": 16, "network": network},
+        "synchronization": {"algorithm": "ring"},
+        "cluster": {
+            "device": "h100",
+            "nodes": 16,
+            "devices_per_node": 8,
+            "network": network,
+        },
     }
     return Plan.from_mapping(tables).replace(changes)
 
@@ -172,4 +178,4 @@ def test_another_link_makes_another_graph():
         prepare(on_a_leaf_spine(**{"cluster.network.link": link})).routed.builder
         for link in ("infiniband-hdr", "infiniband-ndr")
     )
-    assert slow.router.wiring.bandwidth.max() < fast.router.wiring.bandwidth.min()
+    assert all(slow.router.wiring.bandwidth < fast.router.wiring.bandwidth)

@@ -1,28 +1,19 @@
-"""Assembles the HTML report and simulates the variants for its chart and sliders."""
+"""Assembles the HTML report."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 from html import escape
 from pathlib import Path
 
 from rehearsal.simulator.output.page import sections
-from rehearsal.simulator.output.page.grid import Grid, grid, sliders
-from rehearsal.simulator.output.page.grid import questions as grid_questions
-from rehearsal.simulator.output.page.moves import Move, moves, questions, spoken
+from rehearsal.simulator.output.page.grid import Grid
+from rehearsal.simulator.output.page.moves import spoken
 from rehearsal.simulator.output.page.parts import section
+from rehearsal.simulator.output.page.variants import variants_of
 from rehearsal.simulator.prediction.results.prediction import Prediction
-from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.measuring import measures_of
-from rehearsal.simulator.prediction.sweeping.points import Point, described
-from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
-from rehearsal.simulator.process.progress import Progress
 
 _FOLDER = Path(__file__).parent
-_MOST_KEYS = 8
-_MOST_CELLS, _FEWEST_CELLS = 64, 8
-_MOST_SPANS = 250_000  # of the predictions of a grid together: about half a minute
 # Nothing is loaded, whatever text a plan brings.
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
 
@@ -32,7 +23,7 @@ def page_of(result: Prediction) -> str:
 
     Predicts the plan again with keys changed, one by one and in combinations.
     """
-    found, varied = _predicted(result)
+    found, varied, caveat = variants_of(result)
     title = escape(result.plan.title or result.job.model.name)
     style, script = (
         (_FOLDER / f"page.{kind}").read_text("utf-8") for kind in ("css", "js")
@@ -41,7 +32,7 @@ def page_of(result: Prediction) -> str:
         sections.answer(result),
         sections.run(result),
         sections.breakdown(result),
-        sections.sensitivity(found),
+        sections.sensitivity(found, caveat),
         _what_if(varied),
         sections.timeline(result),
         sections.memory(result),
@@ -56,46 +47,6 @@ def page_of(result: Prediction) -> str:
         f"<main>\n{chr(10).join(filter(None, body))}\n</main>\n"
         f"<script>\n{script}</script>\n</html>\n"
     )
-
-
-def _predicted(result: Prediction) -> tuple[list[Move], Grid]:
-    """What single changes and combinations of them make of a plan."""
-    plan = result.plan
-    # Where nothing shares a network, both engines agree, and this one is faster.
-    engine = result.engine if result.routed else "analytical"
-    spans = max(len(result.timeline.spans), 1)
-    most = min(max(_MOST_SPANS // spans, _FEWEST_CELLS), _MOST_CELLS)
-    chosen = sliders(plan, most)
-    alone = questions(plan, engine, most)
-    asked = [*alone, *grid_questions(plan, chosen, engine)]
-    ordered = _answers(result, asked)
-    found = moves(result, ordered[: len(alone)], _MOST_KEYS)
-    return found, grid(plan, chosen, ordered[len(alone) :])
-
-
-def _answers(result: Prediction, asked: list[Question]) -> list[Point]:
-    """The point of each question; equal changes are predicted once."""
-    names = [frozenset(question.changes.items()) for question in asked]
-    unknown = dict(zip(names, asked, strict=True))
-    points: dict[frozenset[tuple[str, object]], Point] = {}
-    if own := unknown.pop(frozenset(), None):
-        points[frozenset()] = Point(
-            settings=own.settings,
-            devices=own.devices,
-            plan=result.plan,
-            status=result.status,
-            reason="",
-            measures=measures_of(result),
-        )
-    new, known = list(unknown), len(points)
-    with Progress("simulating variants", len(new)) as progress, Cores() as cores:
-        for index, point in Predictions(result.plan, cores).each([*unknown.values()]):
-            points[new[index]] = point
-            progress.show(len(points) - known, described(point.settings))
-    return [
-        replace(points[name], settings=question.settings)
-        for name, question in zip(names, asked, strict=True)
-    ]
 
 
 def _what_if(varied: Grid) -> str:

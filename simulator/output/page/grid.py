@@ -20,7 +20,7 @@ from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.terms import cluster_noun
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.budget.cost import run_cost
-from rehearsal.simulator.prediction.results.prediction import Engine
+from rehearsal.simulator.prediction.sweeping.measuring import Method
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Question
 from rehearsal.topologies.units import (
@@ -95,7 +95,7 @@ def _around(value: int) -> tuple[int, ...]:
     return (*([value // 2] if value % 2 == 0 else []), value, 2 * value, 4 * value)
 
 
-def questions(plan: Plan, chosen: Sequence[Slider], engine: Engine) -> list[Question]:
+def questions(plan: Plan, chosen: Sequence[Slider], method: Method) -> list[Question]:
     """Predictions to ask for, the last slider fastest."""
     keys = [slider.key for slider in chosen]
     asked = []
@@ -106,7 +106,7 @@ def questions(plan: Plan, chosen: Sequence[Slider], engine: Engine) -> list[Ques
             changes |= FOLLOWING
         if "cluster.device" in changes:
             changes |= OF_THE_DEVICE
-        asked.append(Question(plan, settings, changes, engine, None))
+        asked.append(Question(plan, settings, changes, method, None))
     return asked
 
 

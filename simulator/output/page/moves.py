@@ -9,7 +9,8 @@ from typing import Any
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.sharding import left_out
-from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.sweeping.measuring import Method
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Question
 from rehearsal.topologies import catalogue
@@ -67,10 +68,10 @@ class Move:
     fits: bool
 
 
-def questions(plan: Plan, engine: Engine, most: int) -> list[Question]:
+def questions(plan: Plan, method: Method, most: int) -> list[Question]:
     """At most some predictions to ask for, each of the plan with one key changed."""
     asked = [
-        Question(plan, {key: value}, {**also, key: value}, engine, None)
+        Question(plan, {key: value}, {**also, key: value}, method, None)
         for key, value, also in _changes(plan)
         if value != value_of(plan, key)
     ]

@@ -192,7 +192,7 @@ def memory(result: Prediction) -> str:
     return section(f"Peak memory per {noun}", paragraph(text), table)
 
 
-def sensitivity(found: Sequence[Move]) -> str:
+def sensitivity(found: Sequence[Move], caveat: str) -> str:
     """Keys that move the time most, faster to the left, slower to the right."""
     reach = max((abs(log(1 + move.change)) for move in found), default=1.0)
     rows = []
@@ -213,7 +213,7 @@ def sensitivity(found: Sequence[Move]) -> str:
         "Solid bars to the left save time; hollow bars to the right add time."
     )
     table = bars(["", "time"], rows, "both-ways")
-    return section("Sensitivity", paragraph(said), table)
+    return section("Sensitivity", paragraph(f"{said} {caveat}".strip()), table)
 
 
 def basis(result: Prediction) -> str:

@@ -68,7 +68,7 @@ def predict_step(  # noqa: PLR0913 - a plan and five options
         is_folded=is_folded,
         may_extrapolate=not needs_all,
     )
-    return _result(timed, engine, seed, is_expanded=is_expanded)
+    return prediction_of(timed, engine, seed, is_expanded=is_expanded)
 
 
 def simulate_job(
@@ -76,11 +76,11 @@ def simulate_job(
 ) -> Prediction:
     """Prediction of one step of a job; for the other arguments see `simulate`."""
     spans = run(job, engine, is_expanded=is_expanded)
-    return _result(whole_step(job, spans), engine, seed, is_expanded=is_expanded)
+    return prediction_of(whole_step(job, spans), engine, seed, is_expanded=is_expanded)
 
 
-def _result(
-    timed: TimedStep, engine: Engine, seed: int, *, is_expanded: bool
+def prediction_of(
+    timed: TimedStep, engine: Engine, seed: int, *, is_expanded: bool = False
 ) -> Prediction:
     """Prediction of a step, which is looked at no closer than its rounds.
 

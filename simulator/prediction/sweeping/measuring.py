@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.utilization import model_flop
 from rehearsal.simulator.prediction.sweeping.points import Measures
 
+Method = Engine | Literal["estimate"]
+"""An engine, or `estimate_step`."""
 
-def measured(plan: Plan, engine: Engine) -> Measures:
-    """Figures that an engine predicts for a plan with micro-batches."""
-    return measures_of(predict(plan, engine=engine))
+
+def measured(plan: Plan, method: Method) -> Measures:
+    """Figures that a method predicts for a plan with micro-batches."""
+    if method == "estimate":
+        from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
+
+        return measures_of(estimate_step(plan))
+    return measures_of(predict(plan, engine=method))
 
 
 def measures_of(result: Prediction) -> Measures:

@@ -14,10 +14,9 @@ from rehearsal.simulator.planning.text.file_references import fingerprinted, has
 from rehearsal.simulator.planning.text.overrides import overridden, overrides_from
 from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.results.metrics import Breakdown
-from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.kept import Kept
-from rehearsal.simulator.prediction.sweeping.measuring import measured
+from rehearsal.simulator.prediction.sweeping.measuring import Method, measured
 from rehearsal.simulator.prediction.sweeping.points import (
     Measures,
     Point,
@@ -32,14 +31,14 @@ class Question(NamedTuple):
         plan: where the other values come from.
         settings: what the point is called.
         changes: dotted keys and their values, those of `settings` among them.
-        engine: as for `simulate`.
+        method: of the prediction.
         devices: in the cluster; None where the settings do not say [1].
     """
 
     plan: Plan
     settings: Mapping[str, Any]
     changes: Mapping[str, Any]
-    engine: Engine
+    method: Method
     devices: int | None
 
 
@@ -88,7 +87,7 @@ def _name(question: Question) -> str:
     """Cache key of a point: its changes, and the content of the files they name."""
     tables, _ = overridden({}, overrides_from(question.changes))
     files = fingerprinted(tables) if has_files(tables) else None
-    return json.dumps([question.engine, question.changes, files], default=repr)
+    return json.dumps([question.method, question.changes, files], default=repr)
 
 
 def answered(question: Question) -> Point:
@@ -147,7 +146,7 @@ def predicted(
     plan: Plan,
     settings: Mapping[str, Any],
     changes: Mapping[str, Any],
-    engine: Engine,
+    method: Method,
     *,
     devices: int | None,
 ) -> Point:
@@ -157,7 +156,7 @@ def predicted(
         plan: where the other values come from.
         settings: what the point is called.
         changes: dotted keys and their values, those of `settings` among them.
-        engine: as for `simulate`.
+        method: of the prediction.
         devices: in the cluster; None where the settings do not say [1].
     """
     changed = None
@@ -166,7 +165,7 @@ def predicted(
     try:
         changed = plan.replace(changes) if changes else plan
         changed = with_micro_batches(changed)
-        measures = measured(changed, engine)
+        measures = measured(changed, method)
         status: PointStatus = "completed" if measures.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", " | ".join(_said(f) for f in error.faults)

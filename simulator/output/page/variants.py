@@ -1,0 +1,93 @@
+"""Predicts the variants of a plan that the HTML report's chart and sliders show."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from rehearsal.simulator.output.page.grid import Grid, grid, sliders
+from rehearsal.simulator.output.page.grid import questions as grid_questions
+from rehearsal.simulator.output.page.moves import Move, moves, questions
+from rehearsal.simulator.prediction.results.prediction import Prediction
+from rehearsal.simulator.prediction.sweeping.cores import Cores
+from rehearsal.simulator.prediction.sweeping.measuring import Method, measures_of
+from rehearsal.simulator.prediction.sweeping.points import Point, described
+from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
+from rehearsal.simulator.process.progress import Progress
+from rehearsal.topologies.units import Ratio
+
+_MOST_KEYS = 8
+_MOST_CELLS, _FEWEST_CELLS = 64, 8
+_MOST_SPANS = 250_000  # of the predictions of a grid together
+_MOST_ROUTED = 128  # GPUs on a graph up to which variants are simulated in full
+_TOLERANCE: Ratio = 0.01  # of the plan's own estimate, for its variants to be estimated
+_CAVEAT = (
+    "The chart and the sliders show estimates, which time each collective alone on the"
+    " network and ignore contention between collectives. For this plan the estimate is"
+    f" within {_TOLERANCE:.0%} of the full simulation."
+)
+
+
+class Variants(NamedTuple):
+    """The sensitivity chart, the sliders, and the approximation in both, if any."""
+
+    moves: list[Move]
+    grid: Grid
+    caveat: str
+
+
+def variants_of(result: Prediction) -> Variants:
+    """Predict single changes to a plan, and combinations of them."""
+    plan, method = result.plan, variant_method(result)
+    spans = max(len(result.timeline.spans), 1)
+    most = min(max(_MOST_SPANS // spans, _FEWEST_CELLS), _MOST_CELLS)
+    chosen = sliders(plan, most)
+    alone = questions(plan, method, most)
+    points = _answers(result, [*alone, *grid_questions(plan, chosen, method)])
+    return Variants(
+        moves(result, points[: len(alone)], _MOST_KEYS),
+        grid(plan, chosen, points[len(alone) :]),
+        _CAVEAT if method == "estimate" else "",
+    )
+
+
+def variant_method(result: Prediction) -> Method:
+    """The quickest method that reproduces a prediction."""
+    plan = result.plan
+    if not result.routed:
+        return "analytical"  # both engines agree where no link is shared
+    from rehearsal.simulator.prediction.results.estimated_step import (  # noqa: PLC0415 - NumPy
+        can_estimate,
+        estimate_step,
+    )
+
+    if plan.world_size > _MOST_ROUTED and can_estimate(plan):
+        error = estimate_step(plan).step_time_s / result.step_time_s - 1
+        if abs(error) <= _TOLERANCE:
+            return "estimate"
+    return result.engine
+
+
+def _answers(result: Prediction, asked: list[Question]) -> list[Point]:
+    """The point of each question; equal changes are predicted once."""
+    names = [frozenset(question.changes.items()) for question in asked]
+    unknown = dict(zip(names, asked, strict=True))
+    points: dict[frozenset[tuple[str, object]], Point] = {}
+    if own := unknown.pop(frozenset(), None):
+        points[frozenset()] = Point(
+            settings=own.settings,
+            devices=own.devices,
+            plan=result.plan,
+            status=result.status,
+            reason="",
+            measures=measures_of(result),
+        )
+    new, known = list(unknown), len(points)
+    with Progress("simulating variants", len(new)) as progress, Cores() as cores:
+        for index, point in Predictions(result.plan, cores).each([*unknown.values()]):
+            points[new[index]] = point
+            progress.show(len(points) - known, described(point.settings))
+    return [
+        replace(points[name], settings=question.settings)
+        for name, question in zip(names, asked, strict=True)
+    ]

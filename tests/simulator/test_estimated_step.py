@@ -1,0 +1,90 @@
+"""Estimates on a graph, which the HTML report uses, against the full simulation."""
+
+import pytest
+
+from rehearsal import Plan, simulate
+from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.output.page.variants import variant_method, variants_of
+from rehearsal.simulator.planning.ideal_switch import on_a_switch
+from rehearsal.simulator.prediction.results.estimated_step import estimate_step
+
+SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
+CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
+
+
+def plan_on(nodes=16, parallelism=None, **network):
+    leaf_spine = {"topology": "leaf-spine", "leaves": 4, "spines": 2}
+    return Plan.from_mapping(
+        {
+            "model": {"name": "mixtral-8x7b", "layers": 4},
+            "batch": {"global": 8 * nodes, "micro": 1},
+            "parallelism": parallelism or {"tensor": 8, "pipeline": 2, "zero": 1},
+            "synchronization": {"overlap": False},
+            "cluster": {
+                "device": "h100",
+                "nodes": nodes,
+                "devices_per_node": 8,
+                "network": {"link": "infiniband-hdr", "adapters_per_node": 2}
+                | leaf_spine
+                | network,
+            },
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    "network",
+    [
+        {"oversubscription": 16},
+        {"oversubscription": 8, "multipath": "hashed"},
+        {"degraded": SLOW_HOST},
+    ],
+    ids=["oversubscribed", "hashed", "degraded"],
+)
+def test_an_estimate_shows_what_the_graph_costs(network):
+    plan = plan_on(parallelism={"tensor": 8, "zero": 1}, **network)
+    full, estimate = simulate(plan), estimate_step(plan)
+    assert full.step_time_s > 1.1 * simulate(on_a_switch(plan)).step_time_s
+    assert estimate.routed is None
+    assert estimate.step_time_s == pytest.approx(full.step_time_s, rel=0.01)
+    assert estimate.memory_peak_bytes == full.memory_peak_bytes
+
+
+def test_a_degraded_cable_of_the_last_stage_is_found():
+    healthy, degraded = plan_on(64), plan_on(64, degraded=[
+        {"link": ["host 61", "switch 3"], "factor": 0.05}
+    ])  # fmt: skip
+    assert (
+        estimate_step(degraded).step_time_s > 1.5 * estimate_step(healthy).step_time_s
+    )
+
+
+def test_a_partitioned_network_is_infeasible():
+    with pytest.raises(Infeasible):
+        estimate_step(plan_on(failed=[["host 13", "switch 3"]]))
+
+
+def test_cross_traffic_is_simulated_in_full():
+    plan = plan_on(32).replace({"cluster.background": CROSS_TRAFFIC})
+    result = simulate(plan)
+    assert estimate_step(plan).step_time_s == result.step_time_s
+    assert variant_method(result) == "event"
+
+
+def test_small_clusters_are_simulated_in_full():
+    assert variant_method(simulate(plan_on(16))) == "event"
+
+
+def test_a_plan_whose_collectives_contend_is_simulated_in_full():
+    hybrid = {"zero": 3, "shard": 128}
+    plan = plan_on(32, hybrid, oversubscription=8)
+    result = simulate(plan.replace({"synchronization.overlap": True}))
+    assert estimate_step(result.plan).step_time_s < 0.99 * result.step_time_s
+    assert variant_method(result) == "event"
+
+
+def test_the_page_says_that_variants_are_estimates(monkeypatch):
+    monkeypatch.setattr("rehearsal.simulator.output.page.variants._MOST_CELLS", 4)
+    result = simulate(plan_on(32))
+    assert "estimates" in variants_of(result).caveat
+    assert variants_of(result).caveat in result.to_html()
