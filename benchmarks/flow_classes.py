@@ -22,18 +22,19 @@ def main() -> None:
     parser.add_argument("--plans", type=int, default=200)
     parser.add_argument("--write", type=Path, help="also save the table")
     options = parser.parse_args()
-    default, is_named, one_flow, uncontended = np.abs(
+    default, is_named, one_flow, merged, uncontended = np.abs(
         [errors(seed) for seed in range(options.plans)]
     ).T
     rows = {
         "default": default,
         "  no approximation named": default[is_named == 0],
         "every collective as one flow": one_flow,
+        "  and equal layers merged": merged,
         "contention ignored": uncontended,
     }
     lines = [f"{'error of the step time':<30}plans  over 1%    90th     worst  seed"]
     for name, values in rows.items():
-        seed = "" if name.startswith(" ") else values.argmax()
+        seed = "" if len(values) < options.plans else values.argmax()
         lines.append(
             f"{name:<30}{len(values):>5}{(values > 0.01).sum():>9}"
             f"{np.quantile(values, 0.9):>8.2%}{values.max():>10.2%}{seed:>6}".rstrip()

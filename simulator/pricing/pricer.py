@@ -235,12 +235,6 @@ class Pricer:
         routing = profile.host_moe if work.name in ROUTING else 0.0
         return work.launches * per_launch + routing
 
-    def carried(self, body: Body, time: Seconds) -> Price:
-        """Price of a body whose one message a network carries."""
-        (item,) = body.items
-        assert isinstance(item, Message)
-        return message(time, self.message_host_time(item))
-
     def message_host_time(self, item: Message) -> Seconds:
         """Host time to issue a message; a group of one issues none."""
         if item.time is not None:

@@ -12,6 +12,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.mapping import detail
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
 from rehearsal.simulator.engines.network.alone import time_alone
+from rehearsal.simulator.prediction.results.links import link_bytes
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
 from tests.oracles.contended import errors
@@ -24,6 +25,7 @@ def test_flows_are_within_one_percent_of_their_messages_or_named(seed):
     found = errors(seed)
     assert abs(found.default) < (0.03 if found.is_named else 0.01)
     assert abs(found.one_flow) < 0.03
+    assert abs(found.merged) < 0.03
 
 
 def all_to_all(wiring, group, **options):
@@ -103,3 +105,44 @@ def test_a_step_of_few_messages_keeps_its_rounds(monkeypatch):
     monkeypatch.setattr(detail, "MAX_EVENTS", 10**9)
     forms = {each.form for each in simulate(plan).routed.traffic.values()}
     assert "whole" not in forms
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"parallelism.tensor": 2, "parallelism.expert": 16},  # waits for its CPU
+        {"parallelism.context": 16, "parallelism.expert": 1},  # sends beside kernels
+        {"parallelism.recompute": "full", "parallelism.overlap_sends": True},
+    ],
+)
+def test_merged_layers_keep_the_step_time_and_every_sum(monkeypatch, changes):
+    plan = moe(oversubscription=2).replace({"model.layers": 12} | changes)
+    monkeypatch.setattr(detail, "MAX_EVENTS", 0)
+    monkeypatch.setattr(detail, "MAX_CALLS", 10**9)
+    apart = simulate(plan)
+    expected, ops = apart.to_json(), len(apart.routed.workload.ops)
+    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    merged = simulate(plan)
+    found = merged.to_json()
+    assert len(merged.routed.workload.ops) < ops / 2
+    assert "equal layers" in found["network"]["approximate"][0]
+    assert merged.step_time_s == pytest.approx(apart.step_time_s, rel=5e-3)
+    assert link_bytes(merged) == pytest.approx(link_bytes(apart))
+    assert merged.ledger == apart.ledger
+    for name in ("count", "alone_s"):
+        sums = [
+            sum(row[name] for row in each["messages"]) for each in (found, expected)
+        ]
+        assert sums[0] == pytest.approx(sums[1])
+
+
+def test_expanding_merges_no_layers(monkeypatch):
+    monkeypatch.setattr(detail, "MAX_CALLS", 0)
+    plan = moe().replace({"model.layers": 4, "batch.global": 32})
+    assert simulate(plan).routed.merged
+    assert not simulate(plan, is_expanded=True).routed.merged
+
+
+def test_experts_within_nodes_need_no_ops_of_their_own():
+    routed = simulate(moe().replace({"parallelism.expert": 8})).routed
+    assert "expert" not in {sent.message.axis for sent in routed.sent.values()}

@@ -80,12 +80,14 @@ class Errors(NamedTuple):
         default: of the default simulation.
         is_named: whether its report names an approximation.
         one_flow: with every collective as one flow, as in steps with many messages.
+        merged: with equal layers merged too, as in steps with many collectives.
         uncontended: of the analytical engine, which shows how much contention matters.
     """
 
     default: float
     is_named: bool
     one_flow: float
+    merged: float
     uncontended: float
 
 
@@ -96,7 +98,9 @@ def errors(seed: int) -> Errors:
     is_named = bool(default.to_json()["network"]["approximate"])
     with patch.object(detail, "MAX_EVENTS", 0):
         one_flow = simulate(plan)
+        with patch.object(detail, "MAX_CALLS", 0):
+            merged = simulate(plan)
     exact = simulate(plan, is_expanded=True).step_time_s
-    results = (default, one_flow, simulate(plan, engine="analytical"))
+    results = (default, one_flow, merged, simulate(plan, engine="analytical"))
     first, *others = (result.step_time_s / exact - 1 for result in results)
     return Errors(first, is_named, *others)

@@ -30,7 +30,7 @@ def messages_in(body):
 @laws
 def test_every_message_is_an_op_of_its_own(choices):
     whole = lowered(networked("star", **choices))
-    split, sent = written_out(whole, inline=())
+    split, sent, _ = written_out(whole, inline=())
     for op in split.ops:
         inside = messages_in(op.body)
         assert len(op.body.items) == 1 or not inside
@@ -45,7 +45,7 @@ def test_every_message_is_an_op_of_its_own(choices):
 @given(meshes())
 @laws
 def test_messages_of_inline_axes_stay_between_kernels(choices):
-    split, sent = written_out(lowered(networked("star", **choices)), ("tensor",))
+    split, sent, _ = written_out(lowered(networked("star", **choices)), ("tensor",))
     assert "tensor" not in {each.message.axis for each in sent.values()}
     mesh = Degrees(choices["tensor"], choices["data"], choices["pipeline"])
     whole = lowered(networked("star", **choices))
@@ -59,8 +59,10 @@ def test_equal_layers_share_a_body_and_places_do_not():
     have other links.
     """
     small = {"pipeline": 4, "layers": 32, "microbatches": 2}
-    _, few = written_out(lowered(networked("star", **small)), ())
-    _, many = written_out(lowered(networked("star", **small | {"microbatches": 8})), ())
+    _, few, _ = written_out(lowered(networked("star", **small)), ())
+    _, many, _ = written_out(
+        lowered(networked("star", **small | {"microbatches": 8})), ()
+    )
     assert len(few) == len(many)
     pairs = [each.message.pair for each in few.values() if each.message.axis != "model"]
     assert {(0, 1), (1, 2), (2, 3), (1, 0), (2, 1), (3, 2)} <= set(pairs)
@@ -70,7 +72,7 @@ def test_ranks_written_out_keep_their_place_on_the_mesh():
     """Else all replicas would send over the links of the first."""
     given_plan = plan(tensor=2, pipeline=2, data=3)
     unfolded = unfold(lowered(given_plan), Degrees(2, 3, 1))
-    split, sent = written_out(unfolded, ())
+    split, sent, _ = written_out(unfolded, ())
     assert split.roles == unfolded.roles
     places = {
         (role.data, role.pipeline, role.tensor)

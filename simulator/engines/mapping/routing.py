@@ -8,7 +8,7 @@ as on any switch. Another job on the same fabric has the devices of this plan's 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import NamedTuple
@@ -19,7 +19,7 @@ from rehearsal.simulator.engines.mapping.cables import (
     ideal_clusters,
     lower_bound,
 )
-from rehearsal.simulator.engines.mapping.detail import affordable
+from rehearsal.simulator.engines.mapping.detail import affordable, has_too_many_calls
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
 from rehearsal.simulator.engines.mapping.rings import Places, Rings
@@ -27,7 +27,7 @@ from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import RingOrder, Router, Traffic
 from rehearsal.simulator.engines.network.host_limits import NO_LIMITS, HostLimits
 from rehearsal.simulator.errors import Infeasible
-from rehearsal.simulator.lowering.message_ops import Sent, written_out
+from rehearsal.simulator.lowering.message_ops import Merged, Sent, written_out
 from rehearsal.simulator.planning.machine_graph import Rates, build_machine
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -39,7 +39,7 @@ from rehearsal.topologies.graphs import GraphError
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
 
-_BETWEEN_KERNELS: tuple[Axis, ...] = ("tensor",)
+_OF_LAYERS: tuple[Axis, ...] = ("tensor", "context", "expert", "expert-inside")
 _MOST_KNOWN = 500  # messages on one machine that are worth their memory
 
 
@@ -52,12 +52,14 @@ class RoutedWorkload:
         traffic: of the bodies whose message shares links.
         sent: of all bodies of one message, that message and who starts it.
         builder: that made the traffic.
+        merged: the passes whose equal layers are merged.
     """
 
     workload: Workload
     traffic: Mapping[Body, Traffic]
     sent: Mapping[Body, Sent]
     builder: TrafficBuilder
+    merged: Sequence[Merged] = ()
 
 
 class Place(NamedTuple):
@@ -100,8 +102,14 @@ def plan_place(
     return Place(machine, limits=limits)
 
 
-def route(
-    plan: Plan, pricer: Pricer, workload: Workload, place: Place, microbatches: int
+def route(  # noqa: PLR0913 - what goes where, and one option
+    plan: Plan,
+    pricer: Pricer,
+    workload: Workload,
+    place: Place,
+    microbatches: int,
+    *,
+    may_merge: bool = False,
 ) -> RoutedWorkload:
     """A plan's workload with its messages on a network.
 
@@ -111,27 +119,38 @@ def route(
         workload: folded or not.
         place: on the network.
         microbatches: of the workload, which may be a shortened step [1].
+        may_merge: whether equal layers are merged if their collectives are too many.
 
     Raises:
         Infeasible: failed links cut a group apart, or its switches cannot add.
     """
-    cluster = pricer.cluster
     builder = replace(make_builder(plan, pricer, place), servers=pricer.servers)
     has_plain_nodes = plan.cluster.node is None
-    inline = _BETWEEN_KERNELS if has_plain_nodes else ()
-    if has_plain_nodes and cluster.devices_per_node % plan.parallelism.tensor:
-        inline = ()
-    split, sent = written_out(workload, inline)
+    inline = _inside_nodes(pricer) if has_plain_nodes else ()
+    counts = microbatches, plan.num_microbatches
+    is_merged = may_merge and has_too_many_calls(workload, inline, counts)
+    split, sent, merged = written_out(workload, inline, is_merged=is_merged)
     try:
         traffic = {
             body: builder.traffic(message)
             for body, message in sent.items()
             if builder.shares_links(message, has_plain_nodes=has_plain_nodes)
         }
-        simulated = affordable(traffic, split, (microbatches, plan.num_microbatches))
+        simulated = affordable(traffic, sent, split, counts)
     except GraphError as error:
         raise Infeasible(str(error)) from None
-    return RoutedWorkload(split, simulated, sent, builder)
+    return RoutedWorkload(split, simulated, sent, builder, merged)
+
+
+def _inside_nodes(pricer: Pricer) -> tuple[Axis, ...]:
+    """Axes of the collectives in layers whose groups each lie within a node."""
+    spans = {axis: pricer.degrees.placed(axis) for axis in _OF_LAYERS}
+    per_node = pricer.cluster.devices_per_node
+    return tuple(
+        axis
+        for axis, (ranks, stride) in spans.items()
+        if not per_node % (ranks * stride)
+    )
 
 
 def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:

@@ -212,6 +212,20 @@ class Traffic:
         whole = _as_one_job(alone, time_alone(alone) - self._begin)
         return replace(self, whole=replace(whole, link=alone.links[whole.link]))
 
+    def repeated(self, calls: int) -> Traffic:
+        """Some calls of it, back to back, as one job."""
+        once = self.as_one_flow
+        if calls == 1:
+            return once
+        phase = once._phases[0] if once._phases else whole_phase([], self.bandwidth, 0)  # noqa: SLF001 - of this class
+        whole = replace(
+            phase,
+            size=calls * phase.size,
+            latency=calls * phase.latency + (calls - 1) * self._begin,
+            transfer=calls * phase.transfer,
+        )
+        return replace(once, whole=whole, least=calls * self.least)
+
     def isolated_time(self) -> Seconds:
         """Time alone on the network [s].
 

@@ -40,7 +40,6 @@ from rehearsal.simulator.primitives.workload import (
     Item,
     Leaf,
     Measured,
-    Message,
     Op,
     Phase,
     leaves,
@@ -135,12 +134,10 @@ def _path_times(job: Job, timeline: Timeline) -> dict[tuple[str, _Basis], Second
     counts: dict[Body, int] = defaultdict(int)
     spans = {id(span.op): span for span in timeline.spans}
     waiting = slowed = crowded = 0.0
-    carried = job.routed.traffic if job.routed else {}
     for op in critical_path(job, timeline):
         span = spans[id(op)]
-        if op.body in carried:
-            (sent,) = op.body.items
-            assert isinstance(sent, Message)
+        if job.routed and op.body in job.routed.traffic:
+            sent = job.routed.sent[op.body].message
             times[sent.name, _shared_links()] += span.end - span.start
         else:
             price = job.prices[op.body]

@@ -130,10 +130,13 @@ def _shared_as_flows(result: Prediction) -> list[str]:
     """A note if collectives contended for links as flows, not as their messages."""
     if result.engine != "event":
         return []
-    traffic = routed_workload(result).traffic
+    routed = routed_workload(result)
+    traffic = routed.traffic
     check = "`--expand` simulates every message"
     if any(each.form == "whole" for each in traffic.values()):
         how = "each collective is timed alone, then shares links as one flow"
+        if any(routed.sent[body].calls > 1 for body in traffic):
+            how += ", merged with those of equal layers"
         return [f"{how}; {check}"]
     if not any(t.is_in_turn() and t.rounds.num_messages > 1 for t in traffic.values()):
         return []

@@ -273,7 +273,7 @@ class _Ways:
             if not isinstance(message, Message):
                 continue
             if is_carried:
-                alone = inline = float(self._job.prices[body].communication)
+                alone = inline = float(self._job.prices[body].communication) / count
             else:
                 alone = float(pricer.message_time(message))
                 inline = float(pricer.item(item, phase).communication)

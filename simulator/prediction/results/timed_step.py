@@ -73,7 +73,9 @@ def time_step(
         steady = few_rounds(stages, run, seed=seed)
         if steady is not None:
             return _with_stalls(*long_step(stages, steady, spans, seed))
-    job = priced(in_order(stages), is_folded=is_folded, seed=seed)
+    job = priced(
+        in_order(stages), is_folded=is_folded, seed=seed, may_merge=may_extrapolate
+    )
     return whole_step(job, spans(job))
 
 

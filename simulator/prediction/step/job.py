@@ -20,6 +20,7 @@ from rehearsal.simulator.planning.narrow_formats import peak_rate, wide_format
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.step.balancing import balanced_by_time
 from rehearsal.simulator.prediction.step.prices import prices_of
+from rehearsal.simulator.prediction.step.routed_prices import routed_prices
 from rehearsal.simulator.prediction.step.scheduling import scheduled
 from rehearsal.simulator.pricing.known_groups import changed_profile
 from rehearsal.simulator.pricing.layers import layered_profile
@@ -108,7 +109,7 @@ def prepare(
     if plan.is_run:
         raise ValueError("asynchronous or heterogeneous workers have no common step")
     base = arrange(plan, profile)
-    return priced(base, is_folded=is_folded, seed=seed, place=place)
+    return priced(base, is_folded=is_folded, seed=seed, place=place, may_merge=False)
 
 
 def priced(
@@ -117,12 +118,17 @@ def priced(
     is_folded: bool = True,
     seed: int = 0,
     place: Place | None = None,
+    may_merge: bool = True,
 ) -> Job:
-    """Job of a plan that has its order; for the other arguments see `prepare`."""
+    """Job of a plan that has its order; for most arguments see `prepare`.
+
+    With `may_merge`, a folded step on a graph merges its equal layers if they call too
+    many collectives (`engines/mapping/detail.py`).
+    """
     plan = base.plan
     workload = known_workload(plan, base.stages, base.rows)
     if not is_folded or plan.cluster.shared_cores:
-        workload = unfold(workload, plan.parallelism.degrees)
+        workload, may_merge = unfold(workload, plan.parallelism.degrees), False
     routed = None
     if place is not None or plan.cluster.has_graph:
         from rehearsal.simulator.engines.mapping.domains import in_domains  # noqa: PLC0415 - NumPy
@@ -138,14 +144,13 @@ def priced(
         if place is None:
             here = in_domains(here, plan.cluster, base.cluster, base.profile)
         microbatches = 1 + max(action.microbatch for action in base.rows[0])
-        routed = route(plan, base.pricer, workload, here, microbatches)
+        routed = route(
+            plan, base.pricer, workload, here, microbatches, may_merge=may_merge
+        )
         workload = routed.workload
     prices = prices_of(base.pricer, workload)
     if routed:
-        prices |= {
-            body: base.pricer.carried(body, traffic.isolated_time())
-            for body, traffic in routed.traffic.items()
-        }
+        prices = routed_prices(base.pricer, routed, prices)
     return Job(
         plan,
         base.model,
