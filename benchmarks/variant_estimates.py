@@ -18,6 +18,7 @@ import numpy as np
 from rehearsal import Plan, simulate
 from rehearsal.simulator.output.page.moves import questions
 from rehearsal.simulator.output.page.variants import variant_method
+from rehearsal.simulator.prediction.sweeping.measuring import Estimate
 from rehearsal.simulator.prediction.sweeping.predicting import answered
 
 LAYOUTS: tuple[tuple[str, dict[str, Any]], ...] = (
@@ -73,15 +74,16 @@ def main() -> None:
     cpu = {"estimate": 0.0, "event": 0.0}
     for number in range(options.plans):
         plan = drawn(rng)
-        if variant_method(simulate(plan)) != "estimate":
+        estimate = variant_method(simulate(plan))
+        if not isinstance(estimate, Estimate):
             continue
         estimated += 1
-        for question in questions(plan, "estimate", MOST_CHANGES):
+        for question in questions(plan, estimate, MOST_CHANGES):
             times = []
-            for method in cpu:
+            for name, method in zip(cpu, (estimate, "event"), strict=True):
                 start = process_time()
                 measures = answered(question._replace(method=method)).measures
-                cpu[method] += process_time() - start
+                cpu[name] += process_time() - start
                 times += [measures.step_time_s] if measures else []
             if times:
                 errors.append(times[0] / times[1] - 1)

@@ -7,6 +7,8 @@ from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.page.variants import variant_method, variants_of
 from rehearsal.simulator.planning.ideal_switch import on_a_switch
 from rehearsal.simulator.prediction.results.estimated_step import estimate_step
+from rehearsal.simulator.prediction.sweeping.measuring import Estimate, measured
+from rehearsal.topologies.units import format_quantity
 
 SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
 CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
@@ -67,7 +69,7 @@ def test_a_partitioned_network_is_infeasible():
 def test_cross_traffic_is_simulated_in_full():
     plan = plan_on(32).replace({"cluster.background": CROSS_TRAFFIC})
     result = simulate(plan)
-    assert estimate_step(plan).step_time_s == result.step_time_s
+    assert estimate_step(plan) is None
     assert variant_method(result) == "event"
 
 
@@ -79,7 +81,8 @@ def test_a_plan_whose_collectives_contend_is_simulated_in_full():
     hybrid = {"zero": 3, "shard": 128}
     plan = plan_on(32, hybrid, oversubscription=8)
     result = simulate(plan.replace({"synchronization.overlap": True}))
-    assert estimate_step(result.plan).step_time_s < 0.99 * result.step_time_s
+    assert estimate_step(result.plan) is None
+    assert measured(result.plan, Estimate(1.04)).step_time_s == result.step_time_s
     assert variant_method(result) == "event"
 
 
@@ -88,3 +91,16 @@ def test_the_page_says_that_variants_are_estimates(monkeypatch):
     result = simulate(plan_on(32))
     assert "estimates" in variants_of(result).caveat
     assert variants_of(result).caveat in result.to_html()
+
+
+def test_variants_keep_the_contention_of_the_plan(monkeypatch):
+    monkeypatch.setattr("rehearsal.simulator.output.page.variants._MOST_CELLS", 4)
+    plan = plan_on(32, {"tensor": 2, "pipeline": 4, "expert": 8, "zero": 1})
+    plan = plan.replace({"synchronization.overlap": True, "model.layers": 32})
+    result = simulate(plan.replace({"cluster.network.multipath": "hashed"}))
+    correction = variant_method(result).correction
+    assert correction > 1.01
+    twice = estimate_step(result.plan.replace({"cluster.nodes": 64})).step_time_s
+    assert variants_of(result).grid.cells[2][0] == format_quantity(
+        correction * twice, "s"
+    )

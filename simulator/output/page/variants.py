@@ -10,7 +10,11 @@ from rehearsal.simulator.output.page.grid import questions as grid_questions
 from rehearsal.simulator.output.page.moves import Move, moves, questions
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.measuring import Method, measures_of
+from rehearsal.simulator.prediction.sweeping.measuring import (
+    Estimate,
+    Method,
+    measures_of,
+)
 from rehearsal.simulator.prediction.sweeping.points import Point, described
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
 from rehearsal.simulator.process.progress import Progress
@@ -20,11 +24,11 @@ _MOST_KEYS = 8
 _MOST_CELLS, _FEWEST_CELLS = 64, 8
 _MOST_SPANS = 250_000  # of the predictions of a grid together
 _MOST_ROUTED = 128  # GPUs on a graph up to which variants are simulated in full
-_TOLERANCE: Ratio = 0.01  # of the plan's own estimate, for its variants to be estimated
+_TOLERANCE: Ratio = 0.05  # of the plan's own estimate, for its variants to be estimated
 _CAVEAT = (
     "The chart and the sliders show estimates, which time each collective alone on the"
-    " network and ignore contention between collectives. For this plan the estimate is"
-    f" within {_TOLERANCE:.0%} of the full simulation."
+    " network. They assume that contention between collectives costs every variant the"
+    " same share of its step as it costs this plan."
 )
 
 
@@ -43,11 +47,12 @@ def variants_of(result: Prediction) -> Variants:
     most = min(max(_MOST_SPANS // spans, _FEWEST_CELLS), _MOST_CELLS)
     chosen = sliders(plan, most)
     alone = questions(plan, method, most)
-    points = _answers(result, [*alone, *grid_questions(plan, chosen, method)])
+    asked = [*alone, *grid_questions(plan, chosen, method)]
+    points = _answers(result, asked)
     return Variants(
         moves(result, points[: len(alone)], _MOST_KEYS),
         grid(plan, chosen, points[len(alone) :]),
-        _CAVEAT if method == "estimate" else "",
+        _CAVEAT if isinstance(method, Estimate) else "",
     )
 
 
@@ -56,15 +61,12 @@ def variant_method(result: Prediction) -> Method:
     plan = result.plan
     if not result.routed:
         return "analytical"  # both engines agree where no link is shared
-    from rehearsal.simulator.prediction.results.estimated_step import (  # noqa: PLC0415 - NumPy
-        can_estimate,
-        estimate_step,
-    )
+    from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
 
-    if plan.world_size > _MOST_ROUTED and can_estimate(plan):
-        error = estimate_step(plan).step_time_s / result.step_time_s - 1
-        if abs(error) <= _TOLERANCE:
-            return "estimate"
+    if plan.world_size > _MOST_ROUTED and (estimate := estimate_step(plan)):
+        correction = result.step_time_s / estimate.step_time_s
+        if abs(correction - 1) <= _TOLERANCE:
+            return Estimate(correction)
     return result.engine
 
 

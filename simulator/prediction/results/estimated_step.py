@@ -10,37 +10,44 @@ from rehearsal.simulator.engines.mapping.sampled_prices import sampled_pricer
 from rehearsal.simulator.planning.ideal_switch import on_a_switch
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.effort import check_effort
-from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.of_step import prediction_of
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timed_step import time_step
+from rehearsal.simulator.prediction.results.timeline import Timeline
 from rehearsal.simulator.prediction.step.job import staged
 from rehearsal.simulator.process.collector import collector_paused
+from rehearsal.topologies.units import Ratio
+
+_MOST_OVERLAP: Ratio = 0.05  # of a step
 
 
 @collector_paused()
-def estimate_step(plan: Plan, seed: int = 0) -> Prediction:
+def estimate_step(plan: Plan) -> Prediction | None:
     """Predict a plan as on a switch, with messages as slow as they are on its graph.
-
-    A plan for which that is not possible is simulated in full.
 
     Args:
         plan: whose micro-batch size is set.
-        seed: of hashed routes.
+
+    Returns:
+        None where that would miss much contention: with anything but the plan's own
+        collectives on the graph, or if those often run at the same time.
     """
     switched = on_a_switch(plan)
-    if not can_estimate(plan) or switched.cluster.has_graph:
-        return predict(plan, seed=seed)
+    if not _has_only_collectives(plan) or switched.cluster.has_graph:
+        return None
     check_effort(plan)
     stages = staged(plan)
     hardware = (plan.cluster, stages.cluster, stages.profile)
-    place = in_domains(plan_place(*hardware, seed), *hardware)
+    place = in_domains(plan_place(*hardware, seed=0), *hardware)
     pricer = sampled_pricer(plan, stages.pricer, place)
     timed = time_step(replace(stages, plan=switched, pricer=pricer))
-    return prediction_of(timed, "analytical", seed)
+    _, timeline = timed.rounds.one_more
+    if _overlap(timeline) > _MOST_OVERLAP:
+        return None
+    return prediction_of(timed, "analytical", seed=0)
 
 
-def can_estimate(plan: Plan) -> bool:
+def _has_only_collectives(plan: Plan) -> bool:
     """Whether a plan has a graph between its nodes that carries only collectives."""
     cluster = plan.cluster
     return (
@@ -49,3 +56,17 @@ def can_estimate(plan: Plan) -> bool:
         and not plan.is_run
         and plan.synchronization.scheme == "all-reduce"
     )
+
+
+def _overlap(timeline: Timeline) -> Ratio:
+    """Share of a step in which a rank's messages overlap; the mean over ranks [1].
+
+    Sharing links would delay each of two overlapping messages by at most that time.
+    """
+    overlap = 0.0
+    for busy in timeline.busy:
+        latest = 0.0
+        for start, end in sorted(busy.sent):
+            overlap += max(min(end, latest) - start, 0.0)
+            latest = max(latest, end)
+    return overlap / (len(timeline.roles) * timeline.step_time)

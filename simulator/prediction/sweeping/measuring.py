@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.utilization import model_flop
 from rehearsal.simulator.prediction.sweeping.points import Measures
+from rehearsal.topologies.units import Ratio
 
-Method = Engine | Literal["estimate"]
-"""An engine, or `estimate_step`."""
+
+class Estimate(NamedTuple):
+    """`estimate_step` with a factor on its times, or else the event engine."""
+
+    correction: Ratio
+
+
+Method = Engine | Estimate
 
 
 def measured(plan: Plan, method: Method) -> Measures:
     """Figures that a method predicts for a plan with micro-batches."""
-    if method == "estimate":
-        from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
+    if not isinstance(method, Estimate):
+        return measures_of(predict(plan, engine=method))
+    from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
 
-        return measures_of(estimate_step(plan))
-    return measures_of(predict(plan, engine=method))
+    if estimate := estimate_step(plan):
+        return measures_of(estimate).slowed(method.correction)
+    return measures_of(predict(plan))
 
 
 def measures_of(result: Prediction) -> Measures:

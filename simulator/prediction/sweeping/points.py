@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, replace
 from math import isclose
 from typing import Any, Literal
 
@@ -62,6 +62,19 @@ class Measures:
     def flop_per_s(self) -> FlopPerSecond:
         """Model FLOP of the whole job in a second, which unlike models share."""
         return self.samples_per_s * self.sample_flop
+
+    def slowed(self, factor: Ratio) -> Measures:
+        """The measures if every part of the step took `factor` times as long."""
+        low, high = self.interval_s
+        return replace(
+            self,
+            step_time_s=factor * self.step_time_s,
+            interval_s=(factor * low, factor * high),
+            samples_per_s=self.samples_per_s / factor,
+            tokens_per_s=self.tokens_per_s and self.tokens_per_s / factor,
+            mfu=self.mfu / factor,
+            breakdown=Breakdown(*(factor * part for part in astuple(self.breakdown))),
+        )
 
     def share(self, part: str) -> Ratio:
         """Fraction of the step that a part takes, such as `bubble_s` [1]."""
