@@ -7,14 +7,14 @@ from thousands of destinations is most of what it would cost. The answers are th
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
 
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand
-from rehearsal.topologies.graphs.layouts import Spread
 from rehearsal.topologies.graphs.paths import Moves
-from rehearsal.topologies.graphs.walking import Step, first_of_each, hashed
+from rehearsal.topologies.graphs.walking import Choice, Step, first_of_each, hashed
 
 _MAX_PATHS = 1 << 22  # listed at once, to bound memory
 
@@ -42,38 +42,20 @@ class _Options(NamedTuple):
     behind: Floats
 
 
-class _Choice(NamedTuple):
-    """How to choose: by spread, and for the hash its seed and both ends of pairs."""
-
-    spread: Spread
-    seed: int
-    sender: Integers
-    receiver: Integers
-
-
-def near_steps(  # noqa: PLR0913 - the state of one search
-    graph: Moves,
-    start: Integers,
-    end: Integers,
-    receiver: Integers,
-    *,
-    spread: Spread,
-    seed: int,
+def near_steps(
+    graph: Moves, start: Integers, end: Integers, choice: Choice
 ) -> tuple[Booleans, list[Step]]:
     """Pairs that are one or two moves apart, and their steps.
 
     Args:
         graph: the moves.
         start, end: states where each pair begins and ends; not the same.
-        receiver: host at the end, for the hash.
-        spread: over the paths of fewest hops.
-        seed: of the hash.
+        choice: among the paths.
     """
-    index = _Index(graph)
+    index = _index(graph)
     is_near = np.zeros(len(start), bool)
     pair, move = index.between(start, end)
     is_near[pair] = True
-    choice = _Choice(spread, seed, start, receiver)
     steps = _last(graph, pair, move, choice)
     left = np.flatnonzero(~is_near)
     counts = np.diff(graph.after_start)[start[left]]
@@ -103,6 +85,9 @@ class _Index:
         return of, self.order[np.arange(len(of)) - first[of] + low[of]]
 
 
+_index = lru_cache(maxsize=4)(_Index)
+
+
 def _cuts(counts: Integers) -> Integers:
     """Cuts such that no part lists too many first moves."""
     block = np.cumsum(counts) // _MAX_PATHS
@@ -118,7 +103,7 @@ def _two_moves(
     return _Paths(pairs[of[which]], first[which], second)
 
 
-def _steps(graph: Moves, paths: _Paths, choice: _Choice) -> list[Step]:
+def _steps(graph: Moves, paths: _Paths, choice: Choice) -> list[Step]:
     """Steps of pairs two moves apart."""
     if not len(paths.pair):
         return []
@@ -146,7 +131,7 @@ def _steps(graph: Moves, paths: _Paths, choice: _Choice) -> list[Step]:
     ]
 
 
-def _last(graph: Moves, pair: Integers, move: Integers, choice: _Choice) -> list[Step]:
+def _last(graph: Moves, pair: Integers, move: Integers, choice: Choice) -> list[Step]:
     """Steps of pairs over the moves that end them, those of a pair in a row.
 
     Nothing is behind them, so their own latency decides.
@@ -160,7 +145,7 @@ def _last(graph: Moves, pair: Integers, move: Integers, choice: _Choice) -> list
     return [(pair[taken], graph.link[move[taken]], np.ones(len(taken)))]
 
 
-def _chosen(graph: Moves, options: _Options, choice: _Choice) -> Integers:
+def _chosen(graph: Moves, options: _Options, choice: Choice) -> Integers:
     """Option that each pair takes."""
     is_head = np.diff(options.pair, prepend=-1) != 0
     of = np.cumsum(is_head) - 1
@@ -169,4 +154,5 @@ def _chosen(graph: Moves, options: _Options, choice: _Choice) -> Integers:
         return first_of_each(of, np.round(delay, 15), graph.link[options.move])
     pair = options.pair[is_head]
     ends = choice.sender[pair], choice.receiver[pair]
-    return hashed(of, len(pair), (choice.seed, *ends, options.state[is_head]))
+    node = graph.node[options.state[is_head]]
+    return hashed(of, len(pair), (choice.seed, *ends, node))

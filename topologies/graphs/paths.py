@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 
@@ -37,6 +38,7 @@ class Moves:
         after: moves out of each state, state by state.
         after_start: where each state's moves begin in `after`.
         before, before_start: the same for moves into each state.
+        node: number of each state in the whole network, which hashes depend on.
     """
 
     num_states: int
@@ -48,6 +50,25 @@ class Moves:
     after_start: Integers
     before: Integers
     before_start: Integers
+    node: Integers
+
+
+class Core(NamedTuple):
+    """A network without the hosts that have one cable, to a switch.
+
+    All paths of such a host begin or end with that cable, so the hosts of a switch
+    share one search, on a far smaller graph.
+
+    Fields:
+        moves: between the nodes that are left.
+        state: of each node, or of its switch if it is left out.
+        up, down: link from and to each node that is left out; -1 for the others.
+    """
+
+    moves: Moves
+    state: Integers
+    up: Integers
+    down: Integers
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -94,6 +115,51 @@ def moves(
         )
         link = np.concatenate([link[climbs], link[falls], link[falls]])
         num_states *= 2
+    return _moves(network, np.arange(num_states), source, target, link)
+
+
+@lru_cache(maxsize=4)
+def core(network: Network, *, up_down: bool, failed: tuple[int, ...]) -> Core:
+    """The core of a network; for the arguments see `moves`.
+
+    Up/down paths keep all hosts, since they reach a switch in either of two states.
+    """
+    graph = moves(network, up_down=up_down, failed=failed)
+    state = np.arange(graph.num_states)
+    up, down = np.full((2, graph.num_states), -1)
+    if up_down:
+        return Core(graph, state, up, down)
+    host = np.flatnonzero(_dead_ends(graph) & (np.diff(graph.before_start) == 1))
+    out = graph.after[graph.after_start[host]]
+    is_left_out = (host < network.num_hosts) & (graph.target[out] >= network.num_hosts)
+    host, out = host[is_left_out], out[is_left_out]
+    up[host] = graph.link[out]
+    down[host] = graph.link[graph.before[graph.before_start[host]]]
+    kept = np.flatnonzero(up < 0)
+    state[kept] = np.arange(len(kept))
+    state[host] = state[graph.target[out]]
+    move = (up[graph.source] < 0) & (up[graph.target] < 0)
+    source, target = state[graph.source[move]], state[graph.target[move]]
+    return Core(
+        _moves(network, kept, source, target, graph.link[move]), state, up, down
+    )
+
+
+def host_hops(network: Network, hosts: Integers, failed: tuple[int, ...]) -> Integers:
+    """Fewest links from each of some distinct hosts, by row, to each other [1]."""
+    graph, state, up, _ = core(network, up_down=False, failed=failed)
+    ends, of = np.unique(state[hosts], return_inverse=True)
+    hops = distances(graph, ends).hops[:, ends].T[np.ix_(of, of)]
+    cables = (up[hosts] >= 0).astype(np.int64)
+    hops = np.where(hops == UNREACHED, UNREACHED, hops + cables + cables[:, None])
+    np.fill_diagonal(hops, 0)
+    return hops
+
+
+def _moves(
+    network: Network, node: Integers, source: Integers, target: Integers, link: Integers
+) -> Moves:
+    num_states = len(node)
     after, after_start = grouped(source, num_states)
     before, before_start = grouped(target, num_states)
     return Moves(
@@ -106,6 +172,7 @@ def moves(
         after_start=after_start,
         before=before,
         before_start=before_start,
+        node=node,
     )
 
 

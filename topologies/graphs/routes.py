@@ -25,8 +25,15 @@ from rehearsal.topologies.graphs.dimension_order import dimension_order
 from rehearsal.topologies.graphs.layouts import Block, Request, Spread
 from rehearsal.topologies.graphs.near import near_steps
 from rehearsal.topologies.graphs.network import CutError, GraphError, Network
-from rehearsal.topologies.graphs.paths import UNREACHED, block_size, distances, moves
-from rehearsal.topologies.graphs.walking import Step, walk
+from rehearsal.topologies.graphs.paths import (
+    UNREACHED,
+    Moves,
+    block_size,
+    core,
+    distances,
+    moves,
+)
+from rehearsal.topologies.graphs.walking import Choice, Step, walk
 
 Paths = Literal["shortest", "up-down", "dimension-order"]
 
@@ -204,35 +211,52 @@ def _searched(  # noqa: PLR0913 - as `routes`
     """Routes on any graph, by a breadth-first search from each receiver."""
     if not len(ends):
         return _collect(network, 0, [])
-    graph = moves(network, up_down=paths == "up-down", failed=gone)
-    descending = network.num_nodes if paths == "up-down" else 0
+    up_down = paths == "up-down"
+    graph, state, up, down = core(network, up_down=up_down, failed=gone)
     apart = np.flatnonzero(ends[:, 0] != ends[:, 1])
     sender, receiver = ends[apart].T
-    is_near, steps = near_steps(
-        graph, sender, receiver + descending, receiver, spread=spread, seed=seed
-    )
+    start, end = state[sender], state[receiver + up_down * network.num_nodes]
+    if spread == "hashed":
+        first = same = np.arange(len(apart))
+    else:  # pairs between the same two switches take the same paths
+        key = start * graph.num_states + end
+        _, first, same = np.unique(key, return_index=True, return_inverse=True)
+    choice = Choice(spread, seed, sender[first], receiver[first])
+    try:
+        steps = _steps(graph, start[first], end[first], choice)
+    except _UnreachedError as lost:
+        raise _cut(network, gone, lost.args[0], up_down=up_down) from None
+    between = _collect(network, len(first), steps).rows(same)
+    steps = [(np.repeat(apart, np.diff(between.start)), between.link, between.fraction)]
+    for link in (up[sender], down[receiver]):
+        has = np.flatnonzero(link >= 0)
+        steps.append((apart[has], link[has], np.ones(len(has))))
+    return _collect(network, len(ends), steps)
+
+
+class _UnreachedError(Exception):
+    """A pair has no path; the argument is its receiver."""
+
+
+def _steps(graph: Moves, start: Integers, end: Integers, choice: Choice) -> list[Step]:
+    """Steps of pairs from one state to another, which may be the same."""
+    apart = np.flatnonzero(start != end)
+    is_near, near = near_steps(graph, start[apart], end[apart], choice.of(apart))
+    steps = [(apart[which], links, shares) for which, links, shares in near]
     far = apart[~is_near]
-    parts = [(apart[which], links, shares) for which, links, shares in steps]
-    destinations, of = np.unique(ends[far, 1], return_inverse=True)
+    destinations, of = np.unique(end[far], return_inverse=True)
     block = block_size(graph)
     for first in range(0, len(destinations), block):
-        chunk = destinations[first : first + block]
         is_mine = (of >= first) & (of < first + block)
         mine, row = far[is_mine], of[is_mine] - first
-        start = ends[mine, 0]
-        reached = distances(graph, chunk + descending, (row, start))
-        lost = reached.hops[row, start] == UNREACHED
-        if np.any(lost):
-            target = int(ends[mine[lost][0], 1])
-            raise _cut(network, gone, target, up_down=paths == "up-down")
-        pair_ends = start, ends[mine, 1]
-        parts += [
-            (mine[which], links, shares)
-            for which, links, shares in walk(
-                graph, reached, row, pair_ends, spread=spread, seed=seed
-            )
-        ]
-    return _collect(network, len(ends), parts)
+        chunk = destinations[first : first + block]
+        reached = distances(graph, chunk, (row, start[mine]))
+        lost = mine[reached.hops[row, start[mine]] == UNREACHED]
+        if len(lost):
+            raise _UnreachedError(int(choice.receiver[lost[0]]))
+        walked = walk(graph, reached, row, start[mine], choice.of(mine))
+        steps += [(mine[which], links, shares) for which, links, shares in walked]
+    return steps
 
 
 def _collect(network: Network, num_pairs: int, steps: list[Step]) -> Routes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import numpy as np
 
 from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, sums
@@ -13,28 +15,40 @@ Step = tuple[Integers, Integers, Floats]
 MAX_MOVES = 1_048_576  # that are looked at together, to bound memory
 
 
-def walk(  # noqa: PLR0913 - the state of one search
-    graph: Moves,
-    distances: Distances,
-    row: Integers,
-    ends: tuple[Integers, Integers],
-    *,
-    spread: Spread,
-    seed: int,
+class Choice(NamedTuple):
+    """How pairs choose among their paths of fewest hops.
+
+    Fields:
+        spread: over these paths.
+        seed: of the hash.
+        sender, receiver: hosts of each pair, for the hash.
+    """
+
+    spread: Spread
+    seed: int
+    sender: Integers
+    receiver: Integers
+
+    def of(self, pairs: Integers) -> Choice:
+        """The same for some of the pairs."""
+        return self._replace(sender=self.sender[pairs], receiver=self.receiver[pairs])
+
+
+def walk(
+    graph: Moves, distances: Distances, row: Integers, state: Integers, choice: Choice
 ) -> list[Step]:
     """Steps of all pairs: pair, link and fraction, hop after hop.
 
     Args:
         graph: the moves.
-        found: the way to some destinations.
-        row: of each pair's destination in `found`.
-        ends: state where each pair begins, and the host that receives.
-        spread: over the paths of fewest hops.
-        seed: of the hash.
+        distances: to some destinations.
+        row: of each pair's destination in `distances`.
+        state: where each pair begins.
+        choice: among the paths.
     """
     steps: list[Step] = []
     pair, share = np.arange(len(row)), np.ones(len(row))
-    (sender, receiver), state = ends, ends[0]
+    spread, seed, sender, receiver = choice
     while True:
         left = distances.hops[row[pair], state] > 0
         pair, state, share = pair[left], state[left], share[left]
@@ -51,7 +65,7 @@ def walk(  # noqa: PLR0913 - the state of one search
                 delay = graph.latency[move] + distances.latency[ahead]
                 chosen = first_of_each(of, np.round(delay, 15), graph.link[move])
             else:
-                salt = (seed, sender[pair], receiver[pair], state)
+                salt = (seed, sender[pair], receiver[pair], graph.node[state])
                 chosen = hashed(of, len(pair), salt)
             move = move[chosen]
         steps.append((pair, graph.link[move], share))

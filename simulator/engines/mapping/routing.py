@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.mapping.cables import (
@@ -130,11 +130,17 @@ def route(  # noqa: PLR0913 - what goes where, and one option
     counts = microbatches, plan.num_microbatches
     is_merged = may_merge and has_too_many_calls(workload, inline, counts)
     split, sent, merged = written_out(workload, inline, is_merged=is_merged)
+
+    @cache  # each layer has its own messages, but they differ only in their names
+    def carried(message: Sent) -> Traffic | None:
+        is_shared = builder.shares_links(message, has_plain_nodes=has_plain_nodes)
+        return builder.traffic(message) if is_shared else None
+
     try:
         traffic = {
-            body: builder.traffic(message)
-            for body, message in sent.items()
-            if builder.shares_links(message, has_plain_nodes=has_plain_nodes)
+            body: found
+            for body, (message, roles, _) in sent.items()
+            if (found := carried(Sent(replace(message, name=""), roles)))
         }
         simulated = affordable(traffic, sent, split, counts)
     except GraphError as error:

@@ -33,7 +33,7 @@ from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.arrays import Integers, grouped
 from rehearsal.topologies.graphs.layouts import Tiers
 from rehearsal.topologies.graphs.network import Network
-from rehearsal.topologies.graphs.paths import distances, moves
+from rehearsal.topologies.graphs.paths import host_hops
 from rehearsal.topologies.graphs.wiring import Wiring
 from rehearsal.topologies.machine import Machine, alone
 
@@ -157,11 +157,14 @@ def _suited(router: Router, ring: Integers) -> Iterator[Integers]:
 
 
 def _hops(wiring: Wiring, hosts: Integers) -> Integers:
-    """Links from each of some hosts, by row, to each other [1]."""
+    """Links from each of some hosts, by row, to each other [1].
+
+    They only suggest an order, so the failed links of a switched layout do not count.
+    """
     network = wiring.network
-    if network.layout is not None and not wiring.failed:
+    if network.layout is not None and (network.num_switches or not wiring.failed):
         return network.layout.hops(hosts[:, None], hosts)
-    return distances(moves(network, failed=wiring.failed), hosts).hops[:, hosts].T
+    return host_hops(network, hosts, wiring.failed)
 
 
 def snake(network: Network) -> Integers:

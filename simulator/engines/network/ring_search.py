@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import permutations
 from typing import NamedTuple
 
@@ -129,10 +129,7 @@ class Search:
 
     def exact(self) -> Integers:
         """The best of all orders; the first place stays where it is."""
-        rest = list(permutations(range(1, self.size)))
-        orders = np.zeros((len(rest), self.size), np.int64)
-        orders[:, 1:] = rest
-        return self._best(orders)
+        return self._best(_all_orders(self.size))
 
     def nearest(self) -> Integers:
         """Walks from each host to the nearest not yet visited."""
@@ -152,7 +149,22 @@ class Search:
         return order
 
     def _best(self, orders: Integers) -> Integers:
-        best: Integers = orders[self.costs(orders).best()]
+        """The first of the orders that cost least.
+
+        An order's hops by themselves give its total and a floor for its busiest link,
+        so links are summed only for the orders that may beat the most promising.
+        """
+        hops = orders, np.roll(orders, -1, axis=1)
+        floors = Costs(self.alone.busiest[hops].max(1), self.alone.total[hops].sum(1))
+        first = floors.best()
+        (busiest,), (total,) = self.costs(orders[first : first + 1])
+        slack = busiest * 10.0**-_DIGITS
+        is_open = floors.total < total - slack
+        is_open[: first + 1] |= floors.total[: first + 1] <= total + slack
+        is_open &= floors.busiest <= busiest + slack
+        is_open |= floors.busiest < busiest - slack
+        is_open[first] = True
+        best: Integers = orders[is_open][self.costs(orders[is_open]).best()]
         return best
 
     def _is_bound(self, order: Integers) -> bool:
@@ -162,6 +174,12 @@ class Search:
         least = [np.where(is_self, np.inf, cost).min(1) for cost in self.alone]
         is_least = np.isclose(busiest[0], least[0].max(), rtol=1e-9, atol=0)
         return bool(is_least and np.isclose(total[0], least[1].sum(), 1e-9, 0))
+
+
+@cache
+def _all_orders(size: int) -> Integers:
+    """All orders that begin with place 0."""
+    return np.array([(0, *rest) for rest in permutations(range(1, size))], np.int64)
 
 
 def nearest_walks(distance: Floats | Integers, starts: Integers) -> Integers:

@@ -211,3 +211,13 @@ def test_a_search_finds_no_better_ring_on_a_healthy_clos(
     searched = search.improved(np.concatenate([order[None], search.nearest()]))
     for ours, theirs in search.costs(np.stack([order, searched])):
         assert ours == pytest.approx(theirs)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_skipping_hopeless_orders_keeps_the_best(seed):
+    sizes = {"leaves": 3, "hosts_per_leaf": 4, "spines": 2, "oversubscription": 4}
+    network = build("leaf-spine", bandwidth=1e10, latency=0.0, **sizes)
+    wiring = Wiring(network=network, spread="hashed", seed=seed)
+    search = Search(wiring, np.random.default_rng(seed).permutation(12)[:7].tolist())
+    orders = np.array([(0, *rest) for rest in permutations(range(1, 7))])
+    assert search.exact().tolist() == orders[search.costs(orders).best()].tolist()

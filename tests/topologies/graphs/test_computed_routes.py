@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from rehearsal.topologies.graphs import CutError, build, routes
-from rehearsal.topologies.graphs.paths import distances, moves
+from rehearsal.topologies.graphs.paths import core, distances, host_hops, moves
 from rehearsal.topologies.graphs.wiring import Wiring
 
 SPREADS = ["one", "split", "hashed"]
@@ -105,3 +105,17 @@ def test_a_bundled_route_across_a_large_fat_tree_has_six_links():
     pair = [(0, network.num_hosts - 1)]
     assert len(routes(network, pair).link) == 2 + 32 + 32**2 // 2
     assert len(routes(network, pair, bundled=True).link) == 6
+
+
+@pytest.mark.parametrize("failed", [(), (0,), (80, 81, 95)])
+def test_a_dragonfly_is_searched_between_its_routers(failed):
+    network = build("dragonfly", a=3, h=1, p=3, g=4, bandwidth=1e10, latency=1e-6)
+    states = core(network, up_down=False, failed=failed).moves.num_states
+    assert states == network.num_switches + (failed == (0,))
+    hosts = np.random.default_rng(0).permutation(network.num_hosts)
+    expected = distances(moves(network, failed=failed), hosts).hops[:, hosts].T
+    assert np.array_equal(host_hops(network, hosts, failed), expected)
+    if expected.min() >= 0:
+        pairs = hosts[all_pairs(network)]
+        found = routes(network, pairs, spread="hashed", failed=failed)
+        assert np.array_equal(np.diff(found.start), expected.ravel())
