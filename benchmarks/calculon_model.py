@@ -1,7 +1,9 @@
 """Calculon's model of GPT-3 175B on A100s, as a baseline.
 
 It needs a checkout of https://github.com/calculon-ai/calculon, and is called as
-Calculon's own search calls it, with logging off.
+Calculon's own search calls it, with logging off. Even so, two thirds of its time are
+spent on `log.debug` calls and their arguments. `load` can compile it without them,
+which leaves the model's arithmetic and is the stricter baseline.
 
 The two models differ: Rehearsal prices kernels by tiles and waves and simulates every
 pass of the schedule; Calculon uses closed forms.
@@ -9,6 +11,8 @@ pass of the schedule; Calculon uses closed forms.
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 import logging
 import sys
@@ -23,7 +27,9 @@ from rehearsal import Plan
 RECOMPUTE = {"none": "none", "selective": "attn_only", "full": "full"}
 
 
-def load(checkout: Path) -> Callable[[dict[str, Any]], None]:
+def load(
+    checkout: Path, *, has_debug_calls: bool = True
+) -> Callable[[dict[str, Any]], None]:
     """A function that predicts the time and memory of one `execution`."""
     sys.path.insert(0, str(checkout))
     for name in ("pandas", "psutil"):  # for its command line, not for its model
@@ -31,22 +37,39 @@ def load(checkout: Path) -> Callable[[dict[str, Any]], None]:
     from calculon import System  # noqa: PLC0415 - a checkout, where there is one
     from calculon.llm import Llm  # noqa: PLC0415
 
+    llm = Llm if has_debug_calls else without_debug_calls(Llm)
+
     def read(path: str) -> dict[str, Any]:
         return json.loads((checkout / path).read_text("utf-8"))
 
-    application = Llm.Application(read("models/gpt3-175B.json"))
+    application = llm.Application(read("models/gpt3-175B.json"))
     system = System(read("systems/a100_80g.json"))
     logger = logging.getLogger("calculon")
     logging.disable(logging.CRITICAL)
 
     def predict(layout: dict[str, Any]) -> None:
-        model = Llm(application, logger)
-        model.compile(system, Llm.Execution.from_json(layout))
-        with suppress(Llm.Error):  # OOM is an answer too
+        model = llm(application, logger)
+        model.compile(system, llm.Execution.from_json(layout))
+        with suppress(llm.Error):  # OOM is an answer too
             model.run(system)
             model.get_stats_json(False)
 
     return predict
+
+
+def without_debug_calls(cls: type) -> type:
+    """A copy of a class, compiled from its module without `self.log.debug` calls."""
+
+    class Remover(ast.NodeTransformer):
+        def visit_Expr(self, node: ast.Expr) -> ast.stmt:
+            is_debug = ast.unparse(node).startswith("self.log.debug(")
+            return ast.copy_location(ast.Pass(), node) if is_debug else node
+
+    module = sys.modules[cls.__module__]
+    tree = Remover().visit(ast.parse(inspect.getsource(module)))
+    names = dict(vars(module))
+    exec(compile(tree, module.__file__, "exec"), names)
+    return names[cls.__name__]
 
 
 def execution(plan: Plan) -> dict[str, Any]:
