@@ -3,10 +3,6 @@
 A `Work` is the smallest unit that the rest of the project prices.
 It is produced by the operators of a layer for one device's `Share` of that layer.
 
-Every number may be a NumPy array instead of a float: the formulas that make and
-price a `Work` use arithmetic that broadcasts, and the batch mode of the analytical
-engine relies on it to price thousands of plans in one pass.
-
 Limits: FLOP counts matrix products and convolutions only (two per multiply-add), the
 convention of `torch.utils.flop_counter`; element-wise arithmetic is free beside the
 bytes it moves.

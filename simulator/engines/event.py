@@ -94,7 +94,7 @@ class Run:
         self.graph = graph
         self.carry = carry
         self.complete = complete
-        self.sinks = sum(not after for after in graph.successors)
+        self.sinks = graph.successors.count([])
         self.busy, self.issued = graph.busy, graph.issued
         self.successors, self.host_waits = graph.successors, graph.host_waits
         self.missing = graph.missing()

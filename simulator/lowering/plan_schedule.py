@@ -20,7 +20,7 @@ from rehearsal.simulator.primitives.schedules.table import SCHEDULES, schedule
 from rehearsal.topologies.units import Ratio
 
 _LONGEST = 20_000  # passes forward of a schedule that is worth its memory
-_known_schedule = lru_cache(maxsize=16)(schedule)
+_known_schedule = lru_cache(maxsize=32)(schedule)
 
 
 def rows_of(

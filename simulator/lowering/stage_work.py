@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.work import Casts, ExpertShare, Share
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.formats import (
     cast_reads,
     dispatch_bytes,
@@ -287,7 +286,7 @@ def share_of(plan: Plan, degrees: Degrees, micro: Count) -> Share:
         casts=plan_casts(plan, tensor),
         experts=ExpertShare(
             ranks=experts,
-            load=mesh.expert_imbalance if is_any_above_one(experts) else 1.0,
+            load=mesh.expert_imbalance if experts > 1 else 1.0,
             is_whole=is_whole,
             dispatched=dispatch_bytes(plan.training.dispatch_precision),
             neighbours=degrees.neighbours,

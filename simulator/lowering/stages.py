@@ -21,7 +21,6 @@ from rehearsal.models.operators import (
     Split,
 )
 from rehearsal.models.quantization import Dequantize
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -126,7 +125,7 @@ def expert_parameters(layer: Layer, tensor: float, expert: float) -> float:
         tensor: t, tensor-parallel degree [1].
         expert: e, expert-parallel degree [1].
     """
-    if not is_any_above_one(expert):
+    if expert <= 1:
         return 0.0
     return layer.expert_parameters / (tensor * expert)
 

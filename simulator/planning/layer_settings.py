@@ -8,9 +8,8 @@ split = "neurons"
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import Linear
@@ -20,8 +19,7 @@ from rehearsal.simulator.planning.tables.value_types import ContextMethod, Recom
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True)
-class LayerSettings:
+class LayerSettings(NamedTuple):
     """How one layer is divided, and what of it is computed again.
 
     Fields:

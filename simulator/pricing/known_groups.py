@@ -43,16 +43,13 @@ class Same:
 
 
 def known_groups(cluster: Cluster, profile: Profile, degrees: Degrees) -> KnownGroups:
-    """Groups found so far of a mesh on a cluster; none yet of many meshes at once.
+    """Groups found so far of a mesh on a cluster.
 
     Args:
         cluster, profile: by identity, as both are made once for equal tables of plans.
         degrees: of the mesh.
     """
-    try:
-        return _known(Same(cluster), Same(profile), degrees)
-    except TypeError:  # arrays, of many plans, have no hash
-        return KnownGroups({}, {})
+    return _known(Same(cluster), Same(profile), degrees)
 
 
 @lru_cache(maxsize=64)

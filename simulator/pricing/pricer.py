@@ -16,9 +16,7 @@ from rehearsal.models.work import Work
 from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.use import algorithm_for
 from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_number,
     minimum,
-    where,
 )
 from rehearsal.simulator.cost_models.formulas.messages import (
     exchange_time,
@@ -239,13 +237,14 @@ class Pricer:
         """Host time to issue a message; a group of one issues none."""
         if item.time is not None:
             return 0.0
-        ring = self.group(item)
+        if self.group(item).num_ranks <= 1:
+            return 0.0
         time = self.profile.host_message
         if item.axis in _OF_LAYERS:
             time = time + self.profile.host_collective
         elif item.axis == "shard" and item.pattern in _OF_SHARDS:
             time = time + self.profile.host_sharded
-        return where(ring.num_ranks > 1, time, 0.0)
+        return time
 
     def message_time(self, item: Message) -> Seconds:
         """Time of a message on idle links; a group of one takes none."""
@@ -254,21 +253,17 @@ class Pricer:
         if item.pattern in {"push", "pull"}:
             return self._served_time(item)
         ring = self.group(item)
+        if ring.num_ranks <= 1:
+            return 0.0
         if item.sends:
-            return where(ring.num_ranks > 1, self._exchange_time(item, ring), 0.0)
-        match item.pattern:
-            case "send" | "neighbour-exchange":
-                time = transfer_time(item.size, ring.transfer, _one_sender(ring))
-            case _:
-                time = self._collective_time(item, ring)
-        return where(ring.num_ranks > 1, time, 0.0)
+            return self._exchange_time(item, ring)
+        if item.pattern in {"send", "neighbour-exchange"}:
+            return transfer_time(item.size, ring.transfer, _one_sender(ring))
+        return self._collective_time(item, ring)
 
     def _collective_time(self, item: Message, ring: Group) -> Seconds:
         """Time of a collective; blocks send the same again and again."""
-        if not is_number(item.pair[1]):
-            return self._new_collective_time(item, ring)
-        size = item.size if is_number(item.size) else item.size.tobytes()  # type: ignore[attr-defined]  # many
-        key = (item.pattern, item.axis, size, item.pair)
+        key = (item.pattern, item.axis, item.size, item.pair)
         if key not in self._times:
             self._times[key] = self._new_collective_time(item, ring)
         return self._times[key]
@@ -278,7 +273,7 @@ class Pricer:
         collective = (item.pattern, item.size, ring, self.allowed(item))
         try:
             time = float(_known_time(*collective))
-        except TypeError:  # arrays, of many plans, have no hash
+        except TypeError:  # the arrays of a fit have no hash
             time = chosen_time(*collective)  # type: ignore[arg-type]  # no send
         if item.pattern in _OF_LISTS and self.profile.part_copy:
             time = time + ring.num_ranks * self.profile.part_copy
@@ -328,7 +323,7 @@ class Pricer:
         inside = ranks_per_node(
             self.degrees.placed("data"), self.cluster.devices_per_node
         )
-        options = Options(per_node=inside)  # type: ignore[arg-type]  # or many of them
+        options = Options(per_node=inside)  # type: ignore[arg-type]  # a whole number
         if name == AUTO:
             name = usual_algorithm(item.pattern, self.cluster, self.profile)
         return Allowed(name, offered=offered, options=options)
@@ -385,8 +380,6 @@ class Pricer:
         A few bytes of a library whose choice is not known have the first protocol.
         """
         key = (item.axis, item.pair, item.pattern)
-        if not is_number(item.pair[1]):
-            return self._new_group(*key)
         known = self._groups.of_messages
         if key not in known:
             known[key] = self._new_group(*key)
@@ -395,15 +388,9 @@ class Pricer:
     def _new_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> Group:
         if pattern == "all-to-all":
             return exchange_group(axis, self.degrees, self.cluster, self.profile)
-        place = (axis, self.degrees, self.cluster.devices_per_node, pair)
-        try:
-            over = _known_spread(*place)
-        except TypeError:  # arrays, of many plans, have no hash
-            over = spread(*place)
+        over = _known_spread(axis, self.degrees, self.cluster.devices_per_node, pair)
         if axis == "pipeline" and pattern != "send":
             axis = "embedding"  # likewise a collective of two stages, under its limits
-        if _is_of_many(*over):
-            return self._new_ring(axis, over)
         rings = self._groups.rings
         if (axis, over) not in rings:
             rings[axis, over] = self._new_ring(axis, over)
@@ -431,12 +418,6 @@ def _slowdown(work: Work, profile: Profile) -> Ratio:
 
 def _one_sender(ring: Group) -> BytesPerSecond:
     """Bandwidth from one rank to another: through its own NICs, not all of its node."""
-    if ring.nics is None:
+    if ring.nics is None or ring.num_nodes <= 1:
         return ring.bandwidth
-    own = minimum(ring.bandwidth, ring.nics.transfer)
-    return where(ring.num_nodes > 1, own, ring.bandwidth)
-
-
-def _is_of_many(*values: object) -> bool:
-    """Whether any value is an array, with an entry for each of many plans."""
-    return not all(map(is_number, values))
+    return minimum(ring.bandwidth, ring.nics.transfer)

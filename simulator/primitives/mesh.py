@@ -113,21 +113,21 @@ class Degrees:
         shard = self.shard or replicas
         apart = 1 if self.has_whole_experts else tensor
         experts = self.expert * (tensor // apart)
-        spans: dict[Axis, Span] = {
-            "tensor": Span(tensor, 1),
-            "model": Span(tensor, 1),
-            "context": Span(self.context, tensor),
-            "expert": Span(experts, apart),
-            "expert-inside": Span(self.neighbours, apart),
-            "expert-across": Span(experts // self.neighbours, apart * self.neighbours),
-            "data": Span(replicas, tensor),
-            "expert-data": Span(replicas // self.expert, tensor * self.expert),
-            "shard": Span(shard, tensor),
-            "expert-shard": Span(shard // self.expert, tensor * self.expert),
-            "replicate": Span(replicas // shard, tensor * shard),
-            "stage": Span(self.plane, 1),
+        spans: dict[Axis, tuple[Count, Count]] = {
+            "tensor": (tensor, 1),
+            "model": (tensor, 1),
+            "context": (self.context, tensor),
+            "expert": (experts, apart),
+            "expert-inside": (self.neighbours, apart),
+            "expert-across": (experts // self.neighbours, apart * self.neighbours),
+            "data": (replicas, tensor),
+            "expert-data": (replicas // self.expert, tensor * self.expert),
+            "shard": (shard, tensor),
+            "expert-shard": (shard // self.expert, tensor * self.expert),
+            "replicate": (replicas // shard, tensor * shard),
+            "stage": (self.plane, 1),
         }
-        return spans.get(axis, Span(1, 1))
+        return Span(*spans.get(axis, (1, 1)))
 
     def placed(self, axis: Axis) -> Span:
         """Devices of the groups of an axis; of groups that join planes as `span`.

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
+from rehearsal.simulator.prediction.memory.peak import peak
 from rehearsal.simulator.prediction.results.of_step import run, simulate_job
 from rehearsal.simulator.prediction.step import steady
 from rehearsal.simulator.prediction.step.job import arrange, prepare, priced
@@ -76,6 +77,18 @@ def test_no_more_rounds_are_run_for_a_longer_step(name, monkeypatch):
         long = plan(pipeline=4, schedule=name, microbatches=size * rounds, **chunks)
         steady.analytical_step_time(arrange(long))
     assert passes[0] == passes[1] > 0
+
+
+@pytest.mark.parametrize("zero", [0, 2, 3])
+@pytest.mark.parametrize("name", REPEATED)
+def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
+    """Only the fullest rank is checked with another round, which relies on this."""
+    chunks = {"chunks": 2} if name == "interleaved" else {}
+    long = plan(pipeline=4, data=2, schedule=name, microbatches=40, layers=8, **chunks)
+    whole = arrange(long.replace({"parallelism.zero": zero}))
+    less, _, _ = next(steady.short_steps(whole))
+    for rank in range(4):
+        assert peak(less, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
 
 
 def test_four_of_six_interleaved_rounds_say_all():

@@ -1,8 +1,8 @@
-"""Rounding, extremes and choices, for one plan or for thousands.
+"""Rounding, extremes and choices, for numbers and for NumPy arrays.
 
-A formula is written for one plan, in floats, and typed so. The same code prices
-thousands of plans when its arguments are NumPy arrays; NumPy is only imported then,
-which a plain prediction need not wait for.
+A formula is written and typed for floats. A fit passes arrays of profile constants
+through the same code (`calibration/fitting/repricing.py`). NumPy is only imported then,
+so that a plain prediction need not wait for it.
 """
 
 from __future__ import annotations

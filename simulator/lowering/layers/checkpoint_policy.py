@@ -36,7 +36,6 @@ from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.recomputed_modules import selection
 from rehearsal.models.work import Share
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.early_stop import read_again
 from rehearsal.simulator.lowering.layers.experts import loaded
 from rehearsal.topologies.units import Bytes
@@ -142,6 +141,6 @@ def _of_product(operator: Linear, share: Share, *, is_kept: bool) -> Bytes:
     rows = operator.rows / (share.sequence if operator.split is Split.NONE else 1)
     whole = share.element * share.samples * rows * columns
     kept = whole if is_kept else 0.0
-    if operator.split is Split.ROW and is_any_above_one(share.sequence):
+    if operator.split is Split.ROW and share.sequence > 1:
         return kept + whole / share.sequence
     return kept

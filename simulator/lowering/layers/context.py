@@ -35,7 +35,6 @@ from rehearsal.models.context import Square, ring_squares, whole_square
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share, Work
 from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_any_above_one,
     maximum,
 )
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
@@ -169,7 +168,7 @@ def _steps(
         for size, work in zip(sizes, works, strict=True)
     )
     count = share.context - 2
-    repeated = [Repeat(tuple(between), count)] if is_any_above_one(count + 1) else []
+    repeated = [Repeat(tuple(between), count)] if count > 0 else []
     return [*first, *repeated, *last]
 
 

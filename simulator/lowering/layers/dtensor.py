@@ -33,7 +33,6 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Embedding, Operator, Split
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.lowering.layers.tensors import operator_tensors
 from rehearsal.simulator.primitives.workload import Item, Message, Pattern
@@ -63,9 +62,9 @@ def scattered(message: Message, share: Share, options: PassOptions) -> list[Item
 
 def _in_order(message: Message, share: Share, options: PassOptions) -> list[Item]:
     """A copy of a message's whole tensor, where samples are several."""
-    is_torch = options.is_torch and is_any_above_one(share.sequence)
+    is_torch = options.is_torch and share.sequence > 1
     samples = share.samples * share.context
-    if not is_torch or not is_any_above_one(samples):
+    if not is_torch or samples <= 1:
         return []
     return [memory_work(f"{message.name} order", 2.0 * message.size * (samples > 1))]
 

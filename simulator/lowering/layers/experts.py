@@ -57,7 +57,6 @@ from rehearsal.models.mixture import TokenExchange
 from rehearsal.models.model import Layer
 from rehearsal.models.operators import Operator
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.primitives.workload import Axis, Item, Message, Pattern
 from rehearsal.topologies.units import Bytes
 
@@ -151,7 +150,7 @@ def _returned(exchange: TokenExchange, share: Share) -> Iterator[Message]:
 
 def _has_parts(share: Share) -> bool:
     """Whether tensor ranks dispatch their tokens to parts of experts."""
-    return is_any_above_one(share.sequence) and not share.experts.is_whole
+    return share.sequence > 1 and not share.experts.is_whole
 
 
 def _sorted(exchange: TokenExchange, share: Share, letter: str) -> Iterator[Work]:
@@ -159,7 +158,7 @@ def _sorted(exchange: TokenExchange, share: Share, letter: str) -> Iterator[Work
 
     What arrived in a narrow format is sorted in it.
     """
-    if not is_any_above_one(exchange.experts / share.experts.ranks):
+    if exchange.experts <= share.experts.ranks:
         return
     rows = share.experts.load * exchange.exchanged_bytes(share)
     if _has_parts(share):
@@ -178,9 +177,9 @@ def _exchanged(exchange: TokenExchange, share: Share, rows: Bytes) -> Iterator[M
         share: of the device.
         rows: of all experts of the device's tokens [B].
     """
-    if not is_any_above_one(share.experts.ranks):
+    if share.experts.ranks <= 1:
         return
-    if not is_any_above_one(share.experts.neighbours):
+    if share.experts.neighbours <= 1:
         yield _message(exchange, "all-to-all", "expert", rows)
         return
     reached = min(share.experts.ranks / share.experts.neighbours, exchange.copies)
@@ -193,14 +192,14 @@ def _exchanged(exchange: TokenExchange, share: Share, rows: Bytes) -> Iterator[M
 
 def _summed(exchange: TokenExchange, share: Share) -> Iterator[Message]:
     """Sum of the partial results of tensor ranks that have all tokens."""
-    if is_any_above_one(share.tensor) and not is_any_above_one(share.sequence):
+    if share.tensor > 1 and share.sequence <= 1:
         size = exchange.token_bytes(share)
         yield _message(exchange, "all-reduce", "tensor", size)
 
 
 def _weighed(exchange: TokenExchange, share: Share) -> Iterator[Message]:
     """Sum of the gradients of weights, which partial results give in part."""
-    if is_any_above_one(share.tensor) and not is_any_above_one(share.sequence):
+    if share.tensor > 1 and share.sequence <= 1:
         size = exchange.weight_bytes(share)
         yield _message(exchange, "all-reduce", "tensor", size)
 

@@ -27,7 +27,6 @@ from rehearsal.models.operators import (
 )
 from rehearsal.models.operators.casts import casts_backward, casts_forward, transposes
 from rehearsal.models.work import Share, Work, memory_work
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     repeated_modules,
     repeated_operators,
@@ -101,13 +100,11 @@ def layer_passes(
     """
     # Whole numbers and others are equal, and add up to other last digits.
     kind = type(share.samples).__name__
-    try:
-        return _known_passes(layer, share, recompute, options, kind)
-    except TypeError:  # arrays, of many plans, have no hash
-        return _new_passes(layer, share, recompute, options, kind)
+    return _passes(layer, share, recompute, options, kind)
 
 
-def _new_passes(
+@lru_cache(maxsize=1024)
+def _passes(
     layer: Layer, share: Share, recompute: Recompute, options: PassOptions, _: str
 ) -> Passes:
     operators = tuple(loaded(layer, share))
@@ -128,7 +125,7 @@ def _new_passes(
     gradients: list[Gradients] = [(before, ())]
     for operator, operator_share in reversed(operators):
         parts = _backward_parts(operator, operator_share, options)
-        if options.is_torch and is_any_above_one(operator_share.sequence):
+        if options.is_torch and operator_share.sequence > 1:
             parts = dtensor_backward(operator, operator_share, parts, options)
         backward += _in_a_row(operator, parts, options)
         inputs += parts[0]
@@ -143,9 +140,6 @@ def _new_passes(
     )
 
 
-_known_passes = lru_cache(maxsize=1024)(_new_passes)
-
-
 def _repeated(
     layer: Layer,
     share: Share,
@@ -157,7 +151,7 @@ def _repeated(
     if layer.role != "block" or recompute == "none":
         return ()
     if recompute == "full":
-        if options.gathers_input and is_any_above_one(share.tensor):
+        if options.gathers_input and share.tensor > 1:
             whole = (gather_received(input_bytes(layer, share)), *whole)
         return (Repeat(whole, 1, "forward"),)
     if recompute in BY_OPERATORS:
@@ -176,7 +170,7 @@ def _repeated(
 
 def _gathered_again(layer: Layer, share: Share, options: PassOptions) -> Iterator[Item]:
     """Gathering of inputs that were not kept, where backward has none."""
-    if not options.is_torch or not is_any_above_one(share.sequence):
+    if not options.is_torch or share.sequence <= 1:
         return
     for operator, operator_share in loaded(layer, share):
         if isinstance(operator, Linear) and operator.split is Split.COLUMN:
@@ -191,8 +185,8 @@ def _again(operator: Operator, share: Share) -> list[Item]:
     What was scattered is kept; sums are repeated.
     """
     items: list[Item] = [*_cast(operator, share), *operator.forward(share)]
-    is_summed = operator.split is Split.ROW and not is_any_above_one(share.sequence)
-    if isinstance(operator, Linear) and is_summed and is_any_above_one(share.tensor):
+    is_summed = operator.split is Split.ROW and share.sequence <= 1
+    if isinstance(operator, Linear) and is_summed and share.tensor > 1:
         columns = operator.rows * operator.columns
         size = share.element * share.samples * columns
         name = f"{operator.name} all-reduce"
@@ -207,7 +201,7 @@ def _forward(
         return exchange_forward(operator, share)
     if isinstance(operator, VectorExchange):
         return [_vectors(operator, share)]
-    if isinstance(operator, FlashAttention) and is_any_above_one(share.context):
+    if isinstance(operator, FlashAttention) and share.context > 1:
         return attention_forward(operator, share, options.context)
     if isinstance(operator, Linear | Embedding) and is_split(operator, share):
         is_head = layer.role == "head"
@@ -263,7 +257,7 @@ def _gradient_parts(
         return exchange_backward(operator, share), ()
     if isinstance(operator, VectorExchange):
         return [_vectors(operator, share)], ()
-    if isinstance(operator, FlashAttention) and is_any_above_one(share.context):
+    if isinstance(operator, FlashAttention) and share.context > 1:
         return attention_backward(operator, share, options.context), ()
     weight = operator.backward_weight(share)
     if operator.parameters and not isinstance(operator, EmbeddingBag):

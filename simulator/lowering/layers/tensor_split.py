@@ -25,7 +25,6 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Embedding, Linear, Operator, Split
 from rehearsal.models.work import Share
-from rehearsal.simulator.cost_models.formulas.elementwise import is_any_above_one
 from rehearsal.simulator.lowering.layers.decomposed import (
     gathered_in_chunks,
     scattered_in_chunks,
@@ -40,12 +39,8 @@ _FP32_BYTES = 4
 
 
 def is_split(operator: Operator, share: Share) -> bool:
-    """Whether tensor parallelism divides the operator on this device.
-
-    Where only some of an array's plans are split, messages over groups of one rank
-    are priced at nothing.
-    """
-    return operator.split is not Split.NONE and is_any_above_one(share.tensor)
+    """Whether tensor parallelism divides the operator on this device."""
+    return operator.split is not Split.NONE and share.tensor > 1
 
 
 def split_forward(
@@ -146,4 +141,4 @@ def _output_bytes(operator: Linear | Embedding, share: Share) -> float:
 
 
 def _is_sequence(share: Share) -> bool:
-    return is_any_above_one(share.sequence)
+    return share.sequence > 1

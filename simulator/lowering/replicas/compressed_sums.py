@@ -38,7 +38,7 @@ from rehearsal.simulator.lowering.replicas.compression import (
 )
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.states import States
-from rehearsal.simulator.lowering.replicas.visited_passes import Visited, Visits
+from rehearsal.simulator.lowering.replicas.visited_passes import Visits
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
@@ -135,10 +135,8 @@ class CompressedSums(AllReduce):
         """Passes beside buckets, the last beside what all others send."""
         buckets = 2 * self.plan.synchronization.bucket * self.is_bucketed
         received = received_bytes(self._rounds(self._all(stages)))
-        return Visits.of(
-            Visited(action, None, buckets + received * (action == row[-1]))
-            for action in row
-        )
+        sizes = (buckets + received * (action == row[-1]) for action in row)
+        return Visits.of(row, ((None, size, True, None) for size in sizes))
 
     def _rounds(self, gradients: Gradients) -> tuple[Round, ...]:
         plan, inside = self.plan, summing_first(self.plan)

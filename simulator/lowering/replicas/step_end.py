@@ -70,7 +70,7 @@ def emit_gradient_sync(
         size = _reduced_bytes(scheme, plan, replicated)
         items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
     items += scheme.late_messages(mine)
-    body = Body(f"gradients of rank {rank}", "message", tuple(items))
+    body = Body(f"gradients of rank {rank}", "message", emitter.shared(tuple(items)))
     after = (*step.links.last_gradients(rank), *summed)
     emitter.emit(("gradients", rank), Draft("gradients", (rank,), "data", body, after))
 

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
+from rehearsal.simulator.primitives.schedules.actions import Action, Row
 from rehearsal.topologies.units import Bytes
 
 
@@ -42,6 +42,10 @@ class Visited(NamedTuple):
     live: LiveBuffers | None = None
 
 
+Details = tuple[tuple[int, int] | None, Bytes, bool, LiveBuffers | None]
+"""The fields of `Visited` behind its action."""
+
+
 class Visits(NamedTuple):
     """A rank's visits in order; those that differ only in micro-batch are held once.
 
@@ -56,16 +60,14 @@ class Visits(NamedTuple):
     places: Sequence[int]
 
     @classmethod
-    def of(cls, visits: Iterable[Visited]) -> Visits:
-        """The given visits."""
-        actions, distinct, places = [], list[Visited](), []
+    def of(cls, actions: Sequence[Action], details: Iterable[Details]) -> Visits:
+        """Visits, given the pass of each and its other fields."""
+        distinct, places = list[Visited](), []
         known: dict[Hashable, int] = {}
-        for visit in visits:
-            action = visit.action
-            place = known.setdefault((action[:2], visit[1:]), len(known))
+        for action, rest in zip(actions, details, strict=True):
+            place = known.setdefault((action[0], action[1], rest), len(known))
             if place == len(distinct):
-                distinct.append(visit)
-            actions.append(action)
+                distinct.append(Visited(action, *rest))
             places.append(place)
         return cls(actions, distinct, places)
 
@@ -78,7 +80,4 @@ class Visits(NamedTuple):
 @lru_cache(maxsize=256)
 def whole_passes(row: Row, buffers: Bytes = 0.0) -> Visits:
     """Whole passes, all beside the same buffers."""
-    known: dict[tuple[int, Kind], int] = {}
-    places = [known.setdefault((stage, kind), len(known)) for stage, kind, _ in row]
-    firsts = (row[places.index(place)] for place in known.values())
-    return Visits(row, [Visited(action, None, buffers) for action in firsts], places)
+    return Visits.of(row, [(None, buffers, True, None)] * len(row))

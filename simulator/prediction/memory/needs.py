@@ -33,7 +33,6 @@ from rehearsal.models.quantization import Dequantize
 from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.models.work import Share
 from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_any_above_one,
     maximum,
 )
 from rehearsal.simulator.lowering.layers.context import ulysses_bytes
@@ -94,14 +93,11 @@ def layer_needs(  # noqa: PLR0913 - what a plan says of a layer
         keeps_parts: whether tensor ranks divide the input that is kept of a block.
         loss: how torch's `cross_entropy` runs.
     """
-    given = layer, share, recompute, loss_copies, method, keeps_parts, loss
-    try:
-        return _known_needs(*given)
-    except TypeError:  # arrays, of many plans, have no hash
-        return _new_needs(*given)
+    return _needs(layer, share, recompute, loss_copies, method, keeps_parts, loss)
 
 
-def _new_needs(  # noqa: PLR0913, PLR0917 - as `layer_needs`
+@lru_cache(maxsize=1024)
+def _needs(  # noqa: PLR0913, PLR0917 - as `layer_needs`
     layer: Layer,
     share: Share,
     recompute: str,
@@ -158,15 +154,11 @@ def _recorded_needs(layer: Layer, share: Share, saved: Bytes) -> Needs:
     )
 
 
-_known_needs = lru_cache(maxsize=1024)(_new_needs)
-"""The same for one plan, whose layers come back in the next."""
-
-
 def _saved_by_ulysses(layer: Layer, share: Share) -> Bytes:
     """Attention's output before its all-to-all, and replicated KV heads [B]."""
     total = 0.0
     for operator in layer.operators:
-        if isinstance(operator, FlashAttention) and is_any_above_one(share.context):
+        if isinstance(operator, FlashAttention) and share.context > 1:
             _, keys, values, output = ulysses_bytes(operator, share).values()
             total += output + keys + values - operator.key_value_bytes(share)
     return total
@@ -202,7 +194,7 @@ def _of_linear(operator: Linear, share: Share) -> Bytes:
     columns = operator.columns / (share.tensor if operator.split is Split.COLUMN else 1)
     rows = operator.rows / (share.sequence if operator.split is Split.NONE else 1)
     elements = rows * (inner + columns)
-    if operator.split is Split.COLUMN and is_any_above_one(share.sequence):
+    if operator.split is Split.COLUMN and share.sequence > 1:
         gathered = rows * inner * (share.sequence > 1)
         elements = elements + gathered
     return share.element * share.samples * elements
@@ -218,7 +210,7 @@ def _of_attention(operator: FlashAttention, share: Share, method: str) -> Bytes:
     heads = operator.heads / share.tensor
     width = 2 * (operator.width + values)
     local_bytes = share.element * share.samples * heads * operator.tokens * width
-    if not is_any_above_one(share.context):
+    if share.context <= 1:
         return local_bytes
     if method == "ulysses":  # an all-to-all has an input and an output buffer
         return local_bytes + ulysses_bytes(operator, share)["queries"]

@@ -147,11 +147,12 @@ def _peak(passes: _Passes, ranks: tuple[int, ...] | None) -> Peak:
     job, limit = passes.job, passes.limit
     layers = _layers(replace(passes, rows=(), limit=inf))
     most: Peak | None = None
+    largest = -inf
     for rank in ranks or range(len(job.rows)):
         rank_peak = _rank_peak(job, rank, layers)
-        if most is None or rank_peak.parts.total > most.parts.total:
-            most = rank_peak
-        if most.parts.total > limit:
+        if (total := rank_peak.parts.total) > largest:
+            most, largest = rank_peak, total
+        if largest > limit:
             break
     assert most
     return most
@@ -305,6 +306,8 @@ def _workspaces(job: ScheduledPlan) -> dict[tuple[Layer, Kind], Bytes]:
     usual, mesh = make_share(job.plan), job.plan.parallelism
     workspaces: dict[tuple[Layer, Kind], Bytes] = {}
     for layer in {layer for low in job.stages for layer in low.stage.layers}:
+        if not any(isinstance(each, Convolution) for each in layer.operators):
+            continue
         recompute = layer_settings(mesh, layer).recompute
         is_again = layer.role == "block" and recompute == "full"
         for direction, work in _convolutions(layer, layer_share(mesh, layer, usual)):

@@ -193,9 +193,11 @@ class Stretches:
         effect = self.effects.get(key)
         if effect is None:
             needs = self.undropped if is_kept and self.undropped else self.usual
-            stretch = tuple(
-                Need(layer, needs[layer], self.new.get(layer, 0.0)) for layer in chosen
-            )
+            of_layers = {
+                layer: Need(layer, needs[layer], self.new.get(layer, 0.0))
+                for layer in set(chosen)
+            }
+            stretch = tuple(map(of_layers.__getitem__, chosen))
             if early is not None:
                 stretch = _early(stretch, early)
             if output is not None:

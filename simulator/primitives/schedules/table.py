@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Row, Schedule
@@ -122,6 +123,7 @@ def can_pair(name: str, pipeline: int) -> bool:
     return pairs is not None and (pairs is not of_one_rank or pipeline == 1)
 
 
+@lru_cache(maxsize=64)
 def _loop(pipeline: int, chunks: int) -> Placement:
     return tuple((stage % pipeline,) for stage in range(pipeline * chunks))
 

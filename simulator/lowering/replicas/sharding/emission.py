@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 
 from rehearsal.models.work import Work
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
+from rehearsal.simulator.lowering.layers.passes import Passes
 from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.held_parameters import added
 from rehearsal.simulator.lowering.replicas.sharding.messages import (
@@ -66,6 +67,8 @@ class ShardedPasses:
         unawaited: first messages of reductions that compute has not waited for.
         ends: the last reduction on each stream, after which all gradients are summed.
         narrow: kernels that cast the latest sum of each unit back.
+        gathers: the body of each unit's gather, by whether it is for a backward.
+        reducing: the stream and body of each of a unit's reductions.
     """
 
     step: Step
@@ -79,6 +82,8 @@ class ShardedPasses:
     unawaited: list[Hashable] = field(default_factory=list)
     ends: dict[Stream, Hashable] = field(default_factory=dict)
     narrow: dict[Unit, tuple[Work, ...]] = field(default_factory=dict)
+    gathers: dict[tuple[Unit, bool], Body] = field(default_factory=dict)
+    reducing: dict[Unit, list[tuple[Stream, Body]]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, step: Step, rank: int, rule: Sharding) -> ShardedPasses:
@@ -190,7 +195,10 @@ class ShardedPasses:
                 continue
             unit = visit.part.unit
             is_again = action.kind == "B"
-            body = _gather_body(emitter, self.rule, unit, is_again=is_again)
+            body = self.gathers.get((unit, is_again))
+            if body is None:
+                body = _gather_body(emitter, self.rule, unit, is_again=is_again)
+                self.gathers[unit, is_again] = body
             if not body.items:
                 continue
             bound = self.order.behind(place, self.rule.prefetch + 1)
@@ -272,12 +280,15 @@ class ShardedPasses:
             )
             after = (key,)
             self.narrow[unit] = casting_back(self.rule, unit)
-        for stream, messages in reductions(self.rule, unit):
-            name = f"{messages[0].pattern} {unit.name}"
-            body = emitter.body((stream, unit), name, "message", *messages)
+        if unit not in self.reducing:
+            self.reducing[unit] = [
+                (stream, Body(f"{sent[0].pattern} {unit.name}", "message", sent))
+                for stream, sent in reductions(self.rule, unit)
+            ]
+        for stream, body in self.reducing[unit]:
             behind = (*after, *self.sent) if stream == "reduce" else after
             key = (stream, self.rank, self.place)
-            emitter.emit(key, Draft(name, (self.rank,), stream, body, behind))
+            emitter.emit(key, Draft(body.name, (self.rank,), stream, body, behind))
             after = (key,)
             if stream == "reduce":
                 self.sent = after
@@ -325,16 +336,18 @@ def _gather_body(
     emitter: Emitter, rule: Sharding, unit: Unit, *, is_again: bool = False
 ) -> Body:
     again = gathering_again(rule, unit) if is_again else ()
-    messages = (*gathering(rule, unit), *again)
+    messages = gathering(rule, unit) + again
     key = ("gather", unit, len(messages))
-    return emitter.body(key, f"gather {unit.name}", "message", *messages)
+    return emitter.made(key, lambda: Body(f"gather {unit.name}", "message", messages))
 
 
 def _layer_items(
     low: LoweredStage, part: Part, kind: Kind
 ) -> tuple[tuple[Item, ...], ...]:
     """Items of a part's layers, in the order of a pass."""
-    layers = [passes for passes, count in low.passes for _ in range(count)]
+    layers: list[Passes] = []
+    for of_layer, count in low.passes:
+        layers += [of_layer] * count
     own = layers[part.first : part.last + 1]
     if kind == "F":
         return tuple(passes.forward for passes in own)

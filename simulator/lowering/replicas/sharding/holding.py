@@ -32,8 +32,8 @@ from rehearsal.simulator.lowering.replicas.states import (
     whole_states,
 )
 from rehearsal.simulator.lowering.replicas.visited_passes import (
+    Details,
     LiveBuffers,
-    Visited,
     Visits,
 )
 from rehearsal.simulator.lowering.stage_work import LoweredStage
@@ -117,26 +117,26 @@ def divided_visits(
     sizes = held_bytes(rule, visits, saved, parameters)
     if has_root_embeddings(plan) or plan.parallelism.fsdp_version == 1:
         sizes = tuple(map(add, sizes, lingering_bytes(plan, visits, stages)))
-    return Visits.of(_visited(rule, visits, sizes))
+    return Visits.of([visit.action for visit in visits], _details(rule, visits, sizes))
 
 
-def _visited(
+def _details(
     rule: Sharding, visits: tuple[Visit, ...], sizes: tuple[Bytes, ...]
-) -> Iterator[Visited]:
-    """Visits with the size of their buffers, and the part of it that is in use."""
+) -> Iterator[Details]:
+    """Layers of each visit, the size of its buffers, and the part of it in use."""
     before = 0.0
     for place, (visit, buffers) in enumerate(zip(visits, sizes, strict=True)):
         part = visit.part
         ends = None if part is None else (part.first, part.last)
         if part is None or not visit.is_reduced or part.unit.stage < 3:
             before = 0.0
-            yield Visited(visit.action, ends, buffers)
+            yield ends, buffers, True, None
             continue
         following = visits[place + 1 : place + 1 + rule.prefetch]
         ahead = sum(v.part.unit.gathered for v in following if v.part and v.is_gathered)
         live = _live_buffers(rule, part.unit, buffers, before, ahead)
         before = part.unit.parameters
-        yield Visited(visit.action, ends, buffers, has_fresh=False, live=live)
+        yield ends, buffers, False, live
 
 
 def _live_buffers(

@@ -109,10 +109,13 @@ def _dense(unit: Unit) -> Count:
     return unit.parameters - unit.experts
 
 
+@_once
 def _divided(
     rule: Sharding, sizes: tuple[Count, ...], of_experts: Count, each: Message
 ) -> tuple[Message, ...]:
     """A unit's messages over the ranks that divide it; none over one rank.
+
+    Equal units share the result, which is therefore priced once.
 
     Args:
         rule: how states are divided.

@@ -146,10 +146,8 @@ def _parts(divided: _Divided) -> Mapping[int, tuple[Part, ...]]:
         return {low.stage.index: (_whole(plan, low),) for low in stages}
     if rule.stage < 3:
         bucket = plan.synchronization.bucket if rule.is_overlapped else float("inf")
-        return {
-            low.stage.index: _buckets(plan, low, bucket / rule.gradient)
-            for low in stages
-        }
+        units, size = _units(plan, stages), bucket / rule.gradient
+        return {low.stage.index: _buckets(plan, low, units, size) for low in stages}
     if len(stages) == plan.parallelism.num_stages == 1 and _is_captured(stages[0]):
         return {0: _blocks_and_root(plan, stages[0].stage.layers)}
     if divided.has_root:
@@ -177,8 +175,9 @@ def _whole(plan: Plan, low: LoweredStage) -> Part:
 def _layers(plan: Plan, low: LoweredStage) -> tuple[Part, ...]:
     """A part for each layer with parameters."""
     parts: list[Part] = []
+    units = _units(plan, (low,))
     for place, layer in enumerate(low.stage.layers):
-        own = _unit(plan, layer)
+        own = replace(units[layer])  # equal layers are gathered one by one
         is_own = own.gathered and (not parts or parts[-1].unit.gathered)
         if parts and not is_own and layer.tied_to is None:
             before = parts[-1].unit
@@ -244,7 +243,9 @@ def _blocks_and_root(plan: Plan, layers: tuple[Layer, ...]) -> tuple[Part, ...]:
     )
 
 
-def _buckets(plan: Plan, low: LoweredStage, size: Count) -> tuple[Part, ...]:
+def _buckets(
+    plan: Plan, low: LoweredStage, units: Mapping[Layer, Unit], size: Count
+) -> tuple[Part, ...]:
     """A stage's buckets; one closes with the layer that fills it.
 
     Or before one that is divided otherwise.
@@ -252,12 +253,12 @@ def _buckets(plan: Plan, low: LoweredStage, size: Count) -> tuple[Part, ...]:
     Args:
         plan: of the step.
         low: the stage.
+        units: of its layers.
         size: parameters that fill a bucket [1].
     """
     parts: list[Part] = []
     last = len(low.stage.layers) - 1
     filled = empty = Unit("", 0.0)
-    units = {layer: _unit(plan, layer) for layer in set(low.stage.layers)}
     for place in range(last, -1, -1):
         own = units[low.stage.layers[place]]
         if filled.parameters and own.parameters and own.stage != filled.stage:
@@ -300,6 +301,12 @@ def _with_root(
             changed[stage][place] = owner._replace(unit=root)
             changed[low.stage.index][number] = part._replace(unit=root, is_owner=False)
     return {stage: tuple(own) for stage, own in changed.items()}
+
+
+def _units(plan: Plan, stages: Iterable[LoweredStage]) -> dict[Layer, Unit]:
+    """Each distinct layer of some stages as a unit by itself."""
+    layers = {layer for low in stages for layer in low.stage.layers}
+    return {layer: _unit(plan, layer) for layer in layers}
 
 
 def _unit(plan: Plan, layer: Layer) -> Unit:

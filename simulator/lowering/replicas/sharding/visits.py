@@ -64,6 +64,7 @@ def visits_of(
     """
     ends = _ends(row) if rule.is_reduced_in_runs else last_gradients(row).values()
     last, is_calm = frozenset(ends), _is_calm(rule, parts)
+    is_dropping = any(part.unit.stage == 3 for own in parts.values() for part in own)
     under_way: dict[int, set[int]] = {stage: set() for stage in parts}
     state = _State(frozenset(), frozenset())
     # A pass does the same in the same situation, whatever its micro-batch.
@@ -73,20 +74,24 @@ def visits_of(
         stage, kind, microbatch = action
         is_last = action in last
         if is_calm and not is_last:
-            visits.append(Visit(action, None, is_gathered=False, is_reduced=False))
+            visits.append(Visit(action, None, False, False))
             continue
         if kind == "F":
             under_way[stage].add(microbatch)
         else:
             under_way[stage].discard(microbatch)
         turns = following and following.stage == stage and following.kind != "F"
-        situation = is_last, not under_way[stage], kind == "F" and bool(turns)
+        is_idle = is_dropping and kind != "F" and not under_way[stage]
+        situation = is_last, is_idle, is_dropping and kind == "F" and bool(turns)
         key = (stage, kind, situation, state)
         if key not in known:
             walk = _Walk(rule, action, *situation, state)
             known[key] = walk.through(parts[stage]), walk.state
         found, state = known[key]
-        visits += [Visit(action, *visit[1:]) for visit in found]
+        visits += [
+            Visit(action, part, is_gathered, is_reduced, held, summed)
+            for _, part, is_gathered, is_reduced, held, summed in found
+        ]
     return tuple(visits)
 
 
@@ -294,9 +299,10 @@ def held_bytes(
     """
     whole = [saved * (visit.summed and visit.summed / parameters) for visit in visits]
     if rule.stage < 3:
-        buckets = [0.0, *(each for each in _scattered(rule, visits) if each)]
+        buckets = [0.0, *filter(None, _scattered(rule, visits))]
         most = max((one + then for one, then in pairwise(buckets)), default=0.0)
-        return tuple(min(rule.gradient * most + each, saved) for each in whole)
+        sizes = {each: min(rule.gradient * most + each, saved) for each in set(whole)}
+        return tuple(map(sizes.__getitem__, whole))
     order = Order(rule, visits)
     gathered = [_gathered(visit) for visit in visits]
     found: list[Bytes] = []
