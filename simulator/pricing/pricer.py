@@ -149,9 +149,10 @@ class Pricer:
         known, prices = self._of_items, []
         for item in items:
             key = (id(item), phase)
-            if key not in known:
-                known[key] = (item, self.item(item, phase))
-            prices.append(known[key][1])
+            entry = known.get(key)
+            if entry is None or entry[0] is not item:
+                entry = known[key] = (item, self.item(item, phase))
+            prices.append(entry[1])
         return in_a_row(prices)
 
     def item(self, item: Item, phase: Phase) -> Price:
@@ -191,13 +192,14 @@ class Pricer:
     def _once(self, items: tuple[Item, ...], phase: Phase) -> Price:
         """Price of items that recur, such as a block's in every stage.
 
-        Remembered by identity; the items are kept with it, so that none can take the
-        place of another.
+        Remembered by identity; the items are kept with it and compared, because a
+        copied or unpickled pricer has the ids of other objects.
         """
         key = (id(items), phase)
-        if key not in self._repeated:
-            self._repeated[key] = (items, self.items(items, phase))
-        return self._repeated[key][1]
+        entry = self._repeated.get(key)
+        if entry is None or entry[0] is not items:
+            entry = self._repeated[key] = (items, self.items(items, phase))
+        return entry[1]
 
     def kernel_time(self, work: Work) -> Seconds:
         """Device time of a kernel, or of the several that `work` names."""
