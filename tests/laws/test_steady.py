@@ -1,5 +1,6 @@
 """The time of many micro-batches, from a few, is that of all of them run."""
 
+import pickle
 from dataclasses import astuple
 
 import pytest
@@ -89,6 +90,13 @@ def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
     less, _, _ = next(steady.short_steps(whole))
     for rank in range(4):
         assert peak(less, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
+
+
+@pytest.mark.parametrize("microbatches", [2, 40])
+def test_a_result_that_was_read_can_be_pickled(microbatches):
+    result = simulate(plan(pipeline=2, data=2, microbatches=microbatches))
+    before = result.to_json()
+    assert pickle.loads(pickle.dumps(result)).to_json() == before
 
 
 def test_four_of_six_interleaved_rounds_say_all():

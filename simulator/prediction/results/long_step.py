@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, fields
 from functools import cache, partial
 from typing import Any, TypeVar
 
+from typing_extensions import override
+
 from rehearsal.simulator.lowering.known import known_workload
 from rehearsal.simulator.prediction.results.timeline import (
     LaterTimeline,
@@ -48,6 +50,11 @@ class Rounds:
     windows: tuple[Window, ...] = ()
     lag: float = 0.0
     _derived: dict[object, Any] = field(default_factory=dict, init=False, repr=False)
+
+    @override
+    def __reduce__(self) -> tuple[type[Rounds], tuple[object, ...]]:
+        """Pickle without the derived values, whose keys may be lambdas."""
+        return Rounds, (self.few, self.one_more, self.rest, self.windows, self.lag)
 
     def derived(self, function: Callable[[Rounds], T]) -> T:
         """`function(self)`, computed once: reports ask again, and it reads every op."""
