@@ -7,11 +7,13 @@ import pytest
 
 from rehearsal import Plan, simulate
 from rehearsal.simulator.cost_models.collectives.options import DEFAULTS
+from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.mapping import detail
+from rehearsal.simulator.engines.mapping import detail, rings, routing
 from rehearsal.simulator.engines.network import FluidNetwork, Traffic
-from rehearsal.simulator.engines.network.alone import time_alone
+from rehearsal.simulator.engines.network.alone import Alone, time_alone
+from rehearsal.simulator.engines.network.phases import staggered_time
 from rehearsal.simulator.prediction.results.links import link_bytes
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
@@ -146,3 +148,39 @@ def test_expanding_merges_no_layers(monkeypatch):
 def test_experts_within_nodes_need_no_ops_of_their_own():
     routed = simulate(moe().replace({"parallelism.expert": 8})).routed
     assert "expert" not in {sent.message.axis for sent in routed.sent.values()}
+
+
+@pytest.mark.parametrize("spread", ["split", "hashed"])
+def test_bounds_that_agree_give_the_time_of_staggered_messages(spread):
+    wiring = Wiring(network=build("fat-tree", k=4, **LINK), spread=spread)
+    width, closed = wiring.bandwidth, 0
+    for seed in range(60):
+        sender, receiver = np.random.default_rng(seed).integers(0, 16, (2, 12))
+        sends = Round(sender, receiver, np.full(12, 1e4 * (1 + seed % 5)), 1)
+        traffic = Traffic.place(wiring, [range(16)], [sends], latency=1e-6)
+        expected = time_alone(Alone.of(traffic.rounds[:], width, traffic.delay, np.inf))
+        assert traffic.isolated_time() == pytest.approx(expected, rel=1e-9)
+        closed += staggered_time(traffic.rounds[0], width, np.inf) is not None
+    assert 10 < closed < 60
+
+
+@pytest.mark.parametrize(
+    "network",
+    [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}],
+    ids=str,
+)
+def test_many_rings_of_one_shape_lose_nothing_by_sharing_a_search(monkeypatch, network):
+    tables = moe().model_dump(by_alias=True, exclude_unset=True)
+    tables["cluster"]["nodes"] = 16
+    tables["cluster"]["network"] |= network
+    if "groups" in network:
+        del tables["cluster"]["network"]["leaves"]
+    tables["model"] = {"name": "llama3-8b", "layers": 2}
+    tables["parallelism"] = {"zero": 3, "shard": 16}
+    plan = Plan.model_validate(tables)
+    shared = simulate(plan)
+    orders = shared.to_json()["network"]["ring_orders"]
+    assert sum(len(order) == 16 for order in orders) == 8
+    monkeypatch.setattr(rings, "_MOST_BEHIND_SWITCHES", 100)
+    routing._known.cache_clear()
+    assert shared.step_time_s < 1.01 * simulate(plan).step_time_s

@@ -55,7 +55,7 @@ def sends(message, group, builder):
         if kind[:3] == (message.pattern, message.axis, message.size)
     }
     row = TABLE[message.pattern, name]
-    ring = builder.rings.ordered(group) if name == "ring" else group
+    ring = builder.rings.all_ordered([group])[0] if name == "ring" else group
     for each in row.rounds(len(ring), message.size, builder.options_of(group)):
         pairs = zip(each.sender, each.receiver, each.size, strict=True)
         for sender, receiver, size in pairs:

@@ -81,13 +81,13 @@ def test_an_order_of_nodes_orders_the_devices_of_each_group():
     """Two devices in a node: both data groups go around the nodes in the same order."""
     choices = {"tensor": 2, "data": 3, "per_node": 2, "order": [2, 0, 1]}
     builder = builder_of(networked("ring", **choices))
-    assert builder.rings.ordered((0, 2, 4)) == (4, 0, 2)
-    assert builder.rings.ordered((1, 3, 5)) == (5, 1, 3)
+    assert builder.rings.all_ordered([(0, 2, 4)]) == [(4, 0, 2)]
+    assert builder.rings.all_ordered([(1, 3, 5)]) == [(5, 1, 3)]
 
 
 def test_two_ranks_have_one_order():
     builder = builder_of(networked("ring", data=2, pipeline=2))
-    assert builder.rings.ordered((0, 1)) == (0, 1)
+    assert builder.rings.all_ordered([(0, 1)]) == [(0, 1)]
 
 
 # -- the algorithm ---------------------------------------------------------------------

@@ -6,9 +6,13 @@ that leave every node by different devices use all of its adapters.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
+import numpy as np
+
+from rehearsal.simulator.engines.mapping.cables import has_switches
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group
 from rehearsal.simulator.engines.network import (
@@ -17,7 +21,13 @@ from rehearsal.simulator.engines.network import (
     best_ring_order,
     ring_load,
 )
+from rehearsal.simulator.engines.network.ring_order import common_ring_order
+from rehearsal.topologies.graphs.arrays import Integers
 from rehearsal.topologies.racks import Racks
+
+# Rings of one shape in a collective that each get a search, which takes milliseconds.
+# Behind switches, their place hardly changes the best order.
+_MOST_SEARCHED, _MOST_BEHIND_SWITCHES = 64, 4
 
 Places = str | tuple[int, ...]
 """Order of the nodes around a ring: `auto`, `rank`, or all of them."""
@@ -42,22 +52,47 @@ class Rings:
     first: int = 0
     orders: dict[Group, RingOrder] = field(default_factory=dict)
     known: dict[Group, RingOrder] = field(default_factory=dict, repr=False)
-    _turns: dict[Group, tuple[int, ...]] = field(default_factory=dict)
+    _turns: dict[Group, Integers] = field(default_factory=dict)
 
-    def ordered(self, group: Group) -> Group:
-        """Devices of a group in the order in which they form a ring.
+    def all_ordered(self, groups: Sequence[Group]) -> list[Group]:
+        """Devices of a collective's groups in the order in which they form rings.
 
         Groups over the same nodes have the same order of nodes.
         """
-        if self.places == "rank" or len(group) < 3:
-            return group
-        per_node = self._per_node
-        nodes = tuple([device // per_node for device in group])
-        if nodes not in self.orders:
-            self.orders[nodes] = order = self._order(group)
+        if self.places == "rank" or len(groups[0]) < 3:
+            return list(groups)
+        devices = np.array(groups)
+        on_nodes = list(map(tuple, (devices // self._per_node).tolist()))
+        new: dict[Group, Group] = {}
+        for nodes, group in zip(on_nodes, groups, strict=True):
+            if nodes not in self.orders:
+                new.setdefault(nodes, group)
+        common = self._common(list(new.values()))
+        for nodes, group in new.items():
+            self.orders[nodes] = order = common.get(group) or self._order(group)
             places = {device: place for place, device in enumerate(group)}
-            self._turns[nodes] = tuple(map(places.__getitem__, order.hosts))
-        return tuple(map(group.__getitem__, self._turns[nodes]))
+            self._turns[nodes] = np.array([places[device] for device in order.hosts])
+        turns = np.array([self._turns[nodes] for nodes in on_nodes])
+        return list(map(tuple, np.take_along_axis(devices, turns, 1).tolist()))
+
+    def _common(self, groups: list[Group]) -> dict[Group, RingOrder]:
+        """Orders of the groups of which too many have one shape to search for each."""
+        most = _MOST_BEHIND_SWITCHES if has_switches(self.router) else _MOST_SEARCHED
+        if len(groups) <= most or self.places != "auto":
+            return {}
+        devices = np.array(groups)
+        shapes = devices - devices[:, :1] // self._per_node * self._per_node
+        alike: dict[bytes, list[Group]] = {}
+        for shape, group in zip(shapes, groups, strict=True):
+            alike.setdefault(shape.tobytes(), []).append(group)
+        return {
+            group: order
+            for rings in map(tuple, alike.values())
+            if len(rings) > most
+            for group, order in zip(
+                rings, common_ring_order(self.router, rings), strict=True
+            )
+        }
 
     def part(self, group: Group) -> Group:
         """The same for a ring of some of a group's devices, which is not remembered."""

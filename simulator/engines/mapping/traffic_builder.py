@@ -225,8 +225,7 @@ class TrafficBuilder:
             way = self.arranged(pattern, size, groups, name)
             self.made[key] = self._placed(way, ideal)
         elif name in _RINGS | _IN_ORDER:
-            for group in groups:
-                self.rings.ordered(group)  # which reports tell, also of kept traffic
+            self.rings.all_ordered(groups)  # which reports tell, also of kept traffic
         return self.made[key]
 
     def _placed(self, way: Arrangement, ideal: Way | None = None) -> Traffic:
@@ -324,11 +323,11 @@ class TrafficBuilder:
             return self._in_rows(size, groups)
         num_rings = 1
         if name in _RINGS:
-            rings = [self.rings.turned(self.rings.ordered(group)) for group in groups]
+            rings = list(map(self.rings.turned, self.rings.all_ordered(groups)))
             num_rings = len(rings[0])
             groups = tuple(ring for several in rings for ring in several)
         elif name in _IN_ORDER:
-            groups = tuple(self.rings.ordered(group) for group in groups)
+            groups = tuple(self.rings.all_ordered(groups))
         options = self.options_of(groups[0])
         given = Arrangement(pattern, name, groups, size / num_rings, options)
         if name == "multi-ring" and self.rings.places == "auto":

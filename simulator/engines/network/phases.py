@@ -15,6 +15,7 @@ from rehearsal.topologies.graphs.arrays import Floats, Integers, renumbered, sum
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 _SAME = 2.0**-40  # what differs by less does so by rounding
+_MANY, _CLOSE = 2_000, 1e-3  # messages that are not simulated for so small a gain
 
 
 @dataclass(frozen=True, eq=False)
@@ -123,6 +124,34 @@ def uniform_phase(
         return None
     time = _longest(round_, bandwidth, flow_limit)
     return _phase(round_, float(round_.latency[0]), time, time)
+
+
+def staggered_time(
+    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
+) -> Seconds | None:
+    """Time of a round's equal messages, sent once [s]; None if bounds leave it open.
+
+    A link is done no sooner than its least latency plus its bytes / bandwidth. No
+    message is slower than its fair share with all at once, so all are done by the
+    greatest latency plus bytes / bandwidth of some link. The two agree if the messages
+    of the decisive link have equally many hops, and are close if messages are long.
+
+    Source: derived above.
+    """
+    start, link = round_.flows[:2]
+    if not is_one(round_.size) or not len(link) or flow_limit < np.inf:
+        return None
+    load = round_.load
+    latency = np.repeat(round_.latency, np.diff(start))
+    first, last = np.full(load.link[-1] + 1, np.inf), np.zeros(load.link[-1] + 1)
+    np.minimum.at(first, link, latency)
+    np.maximum.at(last, link, latency)
+    transfer = load.size / bandwidth[load.link]
+    lower, upper = ((each[load.link] + transfer).max() for each in (first, last))
+    tolerance = _CLOSE if len(round_.size) > _MANY else _SAME
+    if upper - lower > upper * tolerance:
+        return None
+    return float(max(upper, round_.latency.max()))
 
 
 def paced_phase(

@@ -109,6 +109,32 @@ def _best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
     )
 
 
+@lru_cache(maxsize=64)
+def common_ring_order(
+    router: Router, rings: tuple[tuple[int, ...], ...]
+) -> list[RingOrder]:
+    """Orders of many rings of one shape, from a search for the first alone.
+
+    All take the first's order of places, unless they load the links less as given.
+    Loads are those of all rings at once.
+
+    Args:
+        router: links and routes.
+        rings: their endpoints, in the order to beat.
+    """
+    given = np.array(rings, np.int64)
+    places = {host: place for place, host in enumerate(rings[0])}
+    moved = given[:, [places[host] for host in _best_order(router, rings[0]).hosts]]
+    orders = given[None] if np.array_equal(moved, given) else np.stack([given, moved])
+    costs = _costs(router, orders)
+    best = costs.best()
+    load, given_load = (_rounded(costs.busiest[each]) for each in (best, 0))
+    return [
+        RingOrder(hosts=tuple(hosts), load=load, given_load=given_load, is_exact=False)
+        for hosts in orders[best].tolist()
+    ]
+
+
 def _is_healthy_clos(router: Router) -> bool:
     """Whether the graph acts as a tree of switches, inside nodes and between them."""
     if isinstance(router, Machine):
@@ -132,14 +158,18 @@ def _searched(search: Search, suited: tuple[tuple[int, ...], ...]) -> Integers:
 
 
 def _loads(router: Router, orders: Integers) -> list[float]:
-    # Rounded, so that sums of fractions give the number they mean.
-    return [float(f"{load:.12g}") for load in _costs(router, orders).busiest]
+    return [_rounded(load) for load in _costs(router, orders).busiest]
+
+
+def _rounded(load: float) -> float:
+    """The number that a sum of fractions means."""
+    return float(f"{load:.12g}")
 
 
 def _costs(router: Router, orders: Integers) -> Costs:
-    """Costs of orders, each a row of hosts."""
-    ends = np.stack([orders, np.roll(orders, -1, axis=1)], 2)
-    places = np.arange(orders.size).reshape(orders.shape)
+    """Costs of orders, each a row of hosts, or a row for each of several rings."""
+    ends = np.stack([orders, np.roll(orders, -1, axis=-1)], -1)
+    places = np.arange(orders.size).reshape(len(orders), -1)
     return Hops(router, ends.reshape(-1, 2)).costs(places)
 
 
@@ -183,6 +213,11 @@ def snake(network: Network) -> Integers:
     return place
 
 
+@lru_cache(maxsize=4)
+def _one_node(machine: Machine) -> Machine:
+    return Machine(wiring=alone(), node=machine.node)
+
+
 def _node_by_node(machine: Machine, ring: Integers) -> Iterator[Integers]:
     """Orders that pass each node once, entering it at one device or another.
 
@@ -191,7 +226,7 @@ def _node_by_node(machine: Machine, ring: Integers) -> Iterator[Integers]:
     node, device = np.divmod(ring, machine.node.num_devices)
     names, first, of = np.unique(node, return_index=True, return_inverse=True)
     nodes = best_ring_order(machine.wiring, node[np.sort(first)].tolist()).hosts
-    inner = Machine(wiring=alone(), node=machine.node)
+    inner = _one_node(machine)
     circles: dict[tuple[int, ...], tuple[int, ...]] = {}
     rank = np.zeros(len(ring), np.int64)
     members, start = grouped(of, len(names))

@@ -40,6 +40,7 @@ from rehearsal.simulator.engines.network.phases import (
     merged,
     paced_phase,
     paced_time,
+    staggered_time,
     summed,
     timed_phase,
     uniform_phase,
@@ -205,11 +206,11 @@ class Traffic:
         if self.num_events <= 1:
             is_uneven = self.form == "rounds"
             return replace(self, whole=self._phases[0]) if is_uneven else self
+        time = self._isolated - self._begin
         if self.is_in_turn():
-            time = self._isolated - self._begin
             return replace(self, whole=whole_phase(self._phases, self.bandwidth, time))
         alone = self._messages
-        whole = _as_one_job(alone, time_alone(alone) - self._begin)
+        whole = _as_one_job(alone, time)
         return replace(self, whole=replace(whole, link=alone.links[whole.link]))
 
     def repeated(self, calls: int) -> Traffic:
@@ -344,7 +345,9 @@ class Traffic:
             return self._begin + self.whole.time()
         if self._paced is not None and not self.delay.any():
             return self._begin + self._paced.time()
-        if self.rounds and self.form == "expanded":
+        is_once = self.rounds.num_messages == self.rounds.num_different
+        is_one_round = is_once and len(self.rounds) == 1 and not self.delay.any()
+        if self.rounds and self.form == "expanded" and not is_one_round:
             return time_alone(self._messages)
         return self._begin + sum(phase.time() for phase in self._phases)
 
@@ -357,9 +360,11 @@ class Traffic:
         """A round as a job as long as its messages take alone."""
         if uniform := uniform_phase(round_, self.bandwidth, self.flow_limit):
             return uniform
-        once = [replace(round_, count=1)]
-        alone = Alone.of(once, self.bandwidth, self.delay * 0, self.flow_limit)
-        return timed_phase(round_, self.bandwidth, time_alone(alone))
+        time = staggered_time(round_, self.bandwidth, self.flow_limit)
+        if time is None:
+            once, no_delay = [replace(round_, count=1)], self.delay * 0
+            time = time_alone(Alone.of(once, self.bandwidth, no_delay, self.flow_limit))
+        return timed_phase(round_, self.bandwidth, time)
 
     @property
     def _messages(self) -> Alone:
