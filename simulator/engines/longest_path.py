@@ -170,6 +170,7 @@ class _SlowedWalk:
         self.slowed: dict[int, Seconds] = {}
         self.kernels = pace.kernels
         self.stretch = Stretch(graph, pace)
+        self.begun: list[int] = []  # kernels that are not in the heap yet
         self.due: list[tuple[Seconds, int]] = []
 
     def run(self) -> None:
@@ -199,16 +200,19 @@ class _SlowedWalk:
     def visit_all(self) -> None:
         """Begin what can begin and end what is due, until nothing is left."""
         graph, work, due, missing = self.graph, self.work, self.due, self.missing
-        ready, successors = self.ready, graph.successors
+        ready, successors, begun = self.ready, graph.successors, self.begun
         while True:
             while work:
                 self.begin(work.pop())
+            while begun:  # now that the messages which begin with them are known
+                index = begun.pop()
+                heappush(due, (self.slowed_end(index), index))
             if not due:
                 return
             finish, index = heappop(due)
             if self.kernels[index]:
-                later = self.slowed_end(index)
-                if later > finish:
+                is_final = self.stretch.changed.isdisjoint(graph.ranks[index])
+                if not is_final and (later := self.slowed_end(index)) > finish:
                     heappush(due, (later, index))
                     continue
                 self.slowed[index] = finish - self.slowed[index]
@@ -235,17 +239,18 @@ class _SlowedWalk:
         return host_begin
 
     def begin(self, index: int) -> None:
-        """Say when an op is due, with no other message than those so far."""
+        """Begin an op, and say when it is due if nothing slows it."""
         graph = self.graph
         is_waited_for = graph.host_waits[index]
         host_begin = self.wait(index) if is_waited_for else self.host_start[index]
         finish = self.ready[index] + graph.busy[index]
         if host_begin + graph.issued[index] > finish:  # noqa: PLR1730 - faster than max
             finish = host_begin + graph.issued[index]
-        heappush(self.due, (finish, index))
         if self.kernels[index]:
+            self.begun.append(index)
             self.slowed[index] = finish  # alone, until it ends
         else:
+            heappush(self.due, (finish, index))
             self.stretch.send(index, finish)
         if is_waited_for:
             for rank in graph.ranks[index]:

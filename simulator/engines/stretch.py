@@ -1,8 +1,8 @@
 """How much longer kernels take for the messages beside them, in one pass.
 
-Ops end in order of time. When the end of a kernel comes up, every message that began
-before it is known: if they put it off, it comes up again later, and is final once no
-other message began meanwhile.
+Ops end in order of time. A kernel's end is first computed from the messages that are
+known when it begins. If others began by the time it comes up, they may put it off; it
+is final once no other message began meanwhile.
 
 The messages of a rank, whatever their streams, make disjoint intervals. Work w that
 begins at t, and is slowed by x = κ · (share of kernels), ends at
@@ -21,9 +21,13 @@ Interval = tuple[Seconds, Seconds]
 
 
 class Stretch:
-    """Messages of each rank so far, and what they do to its kernels."""
+    """Messages of each rank so far, and what they do to its kernels.
 
-    __slots__ = ("_graph", "_pace", "_sent")
+    Fields:
+        changed: ranks on which a message began since `time_lost` last looked at them.
+    """
+
+    __slots__ = ("_graph", "_pace", "_sent", "changed")
 
     def __init__(self, graph: Graph, pace: Pace) -> None:
         """Prepare for a step.
@@ -35,6 +39,7 @@ class Stretch:
         self._graph = graph
         self._pace = pace
         self._sent: list[list[Interval]] = [[] for _ in graph.programs]
+        self.changed: set[int] = set()
 
     def send(self, index: int, end: Seconds) -> None:
         """Note when a message is under way.
@@ -47,6 +52,7 @@ class Stretch:
         if busy > 0 and self._pace.is_message[index]:
             for rank in self._graph.ranks[index]:
                 self._sent[rank].append((end - busy, end))
+                self.changed.add(rank)
 
     def time_lost(self, index: int, begin: Seconds) -> Seconds:
         """Extra device time of an op among the messages so far [s].
@@ -57,14 +63,17 @@ class Stretch:
         """
         beside: list[Interval] = []
         for rank in self._graph.ranks[index]:
+            self.changed.discard(rank)
             sent = self._sent[rank]
-            if sent and sent[0][1] <= begin:
-                sent[:] = [one for one in sent if one[1] > begin]
+            while sent and sent[0][1] <= begin:
+                del sent[0]
             beside += sent
         if not beside:
             return 0.0
+        if len(beside) > 1:
+            beside = _merged(one for one in beside if one[1] > begin)
         slowdown = self._pace.slowdown * self._pace.kernels[index]
-        return _extra(begin, self._graph.busy[index], slowdown, _merged(beside))
+        return _extra(begin, self._graph.busy[index], slowdown, beside)
 
 
 def _extra(
@@ -76,10 +85,11 @@ def _extra(
     for low, high in beside:
         if high <= now:
             continue
-        left -= max(low - now, 0.0)
+        if low > now:
+            left -= low - now
+            now = low
         if left <= 0:
             break
-        now = max(now, low)
         slowed = min(high - now, left * (1.0 + slowdown))
         extra += lost * slowed
         left -= slowed - lost * slowed
