@@ -61,6 +61,9 @@ DEEPSEEK = {"pipeline": 16, "expert": 64}
 QWEN = {"tensor": 2, "sequence": True, "pipeline": 8, "expert": 32}
 RAILS = {"topology": "rail-optimized", "spines": 16}
 HASHED = {"topology": "fat-tree", "k": 8, "multipath": "hashed"}
+ECMP = {"multipath": "hashed", "oversubscription": 2}
+FAILED = {"failed": [["leaf 0.0", "spine 0"]]}
+DRAGONFLY = {"topology": "dragonfly", "a": 32, "h": 16, "p": 16, "g": 26}
 CASES = {
     "fat-tree-16k": Case(
         h100_plan("llama3-405b", 2048, 4096, DENSE, topology="fat-tree", k=22), 10
@@ -76,6 +79,15 @@ CASES = {
     ),
     "experts-hashed-paths": Case(
         h100_plan("qwen3-235b-a22b", 64, 2048, QWEN, **HASHED), 20
+    ),
+    "experts-hashed-rails": Case(
+        h100_plan("deepseek-v3", 128, 7680, DEEPSEEK, groups=4, **RAILS, **ECMP), 20
+    ),
+    "rails-failed-cable": Case(
+        h100_plan("llama3-405b", 2048, 4096, DENSE, groups=64, **RAILS, **FAILED), 10
+    ),
+    "dragonfly-100k": Case(
+        h100_plan("llama3-405b", 12800, 25600, DENSE, **DRAGONFLY), 40
     ),
     "search-on-a-fat-tree": Case(
         h100_plan("qwen3-235b-a22b", 64, 2048, QWEN, topology="fat-tree", k=8),

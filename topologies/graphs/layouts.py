@@ -237,7 +237,9 @@ class Rails:
         # A leaf's next hops are the receiver's server, by its host, and the spines.
         spine[near] = request.choice(near, node[near], 1 + self.spines).ravel() - 1
         kind[near] = np.where(spine[near] < 0, _FABRIC_LAST, _SPINE)
-        kind[near[request.choice(near, sender[near], 2).ravel() == 0]] = _FABRIC_FIRST
+        # Of all paths, one begins inside the sender's server; see `walking.hashed`.
+        path = request.choice(near, sender[near], 2 + self.spines).ravel()
+        kind[near[path == 0]] = _FABRIC_FIRST
         return kind, spine
 
     def _columns(

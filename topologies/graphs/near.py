@@ -34,12 +34,14 @@ class _Options(NamedTuple):
         pair, move: the pairs, and the moves.
         state: from which each move starts.
         behind: latency of the way behind each move, at the least [s].
+        paths: behind each move [1].
     """
 
     pair: Integers
     move: Integers
     state: Integers
     behind: Floats
+    paths: Floats
 
 
 def near_steps(
@@ -121,7 +123,9 @@ def _steps(graph: Moves, paths: _Paths, choice: Choice) -> list[Step]:
             (paths.pair, graph.link[paths.second], path_share),
         ]
     least = np.minimum.reduceat(graph.latency[paths.second], np.flatnonzero(is_new))
-    taken = _chosen(graph, _Options(pair, first, graph.source[first], least), choice)
+    counts = np.bincount(option).astype(np.float64)
+    options = _Options(pair, first, graph.source[first], least, counts)
+    taken = _chosen(graph, options, choice)
     is_taken = np.zeros(len(pair), bool)
     is_taken[taken] = True
     rest = is_taken[option]
@@ -140,7 +144,8 @@ def _last(graph: Moves, pair: Integers, move: Integers, choice: Choice) -> list[
         return []
     if choice.spread == "split":
         return [(pair, graph.link[move], 1.0 / np.bincount(pair)[pair])]
-    options = _Options(pair, move, graph.source[move], np.zeros(len(pair)))
+    none = np.zeros(len(pair))
+    options = _Options(pair, move, graph.source[move], none, none + 1)
     taken = _chosen(graph, options, choice)
     return [(pair[taken], graph.link[move[taken]], np.ones(len(taken)))]
 
@@ -155,4 +160,5 @@ def _chosen(graph: Moves, options: _Options, choice: Choice) -> Integers:
     pair = options.pair[is_head]
     ends = choice.sender[pair], choice.receiver[pair]
     node = graph.node[options.state[is_head]]
-    return hashed(of, len(pair), (choice.seed, *ends, node))
+    salt = (choice.seed, *ends, node)
+    return hashed(of, graph.is_nic[options.move], options.paths, salt)

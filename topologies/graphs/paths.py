@@ -35,6 +35,7 @@ class Moves:
         source, target: states before and after each move.
         link: that the move crosses.
         latency: of that link [s].
+        is_nic: whether that link leads from a host to a switch.
         after: moves out of each state, state by state.
         after_start: where each state's moves begin in `after`.
         before, before_start: the same for moves into each state.
@@ -46,6 +47,7 @@ class Moves:
     target: Integers
     link: Integers
     latency: Floats
+    is_nic: Booleans
     after: Integers
     after_start: Integers
     before: Integers
@@ -159,7 +161,7 @@ def host_hops(network: Network, hosts: Integers, failed: tuple[int, ...]) -> Int
 def _moves(
     network: Network, node: Integers, source: Integers, target: Integers, link: Integers
 ) -> Moves:
-    num_states = len(node)
+    num_states, hosts = len(node), network.num_hosts
     after, after_start = grouped(source, num_states)
     before, before_start = grouped(target, num_states)
     return Moves(
@@ -168,6 +170,7 @@ def _moves(
         target=target,
         link=link,
         latency=network.latency[link],
+        is_nic=(network.source[link] < hosts) & (network.target[link] >= hosts),
         after=after,
         after_start=after_start,
         before=before,

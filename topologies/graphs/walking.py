@@ -6,13 +6,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, sums
+from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand, sums
 from rehearsal.topologies.graphs.ecmp import hashed_index
 from rehearsal.topologies.graphs.layouts import Spread
 from rehearsal.topologies.graphs.paths import Distances, Moves
 
 Step = tuple[Integers, Integers, Floats]
 MAX_MOVES = 1_048_576  # that are looked at together, to bound memory
+_MOST_PATHS = 1 << 20  # behind a NIC that count, so that their sums cannot overflow
 
 
 class Choice(NamedTuple):
@@ -66,7 +67,7 @@ def walk(
                 chosen = first_of_each(of, np.round(delay, 15), graph.link[move])
             else:
                 salt = (seed, sender[pair], receiver[pair], graph.node[state])
-                chosen = hashed(of, len(pair), salt)
+                chosen = hashed(of, graph.is_nic[move], distances.paths[ahead], salt)
             move = move[chosen]
         steps.append((pair, graph.link[move], share))
         key = pair * graph.num_states + graph.target[move]
@@ -103,7 +104,21 @@ def first_of_each(of: Integers, delay: Floats, link: Integers) -> Integers:
     return first
 
 
-def hashed(of: Integers, num_groups: int, salt: tuple[int | Integers, ...]) -> Integers:
-    """One member of each group, by a hash of what the group is about."""
-    counts = np.bincount(of, minlength=num_groups)
-    return np.cumsum(counts) - counts + hashed_index(counts, salt)
+def hashed(
+    of: Integers, is_nic: Booleans, paths: Floats, salt: tuple[int | Integers, ...]
+) -> Integers:
+    """One move of each group, by a hash of what the group is about.
+
+    A switch takes each next hop equally often. A host takes each of its NICs as often
+    as it leads to paths, so that it uses them as split routing does on average.
+
+    Args:
+        of: group of each move, ascending from 0.
+        is_nic: whether it leads from a host to a switch.
+        paths: behind it [1].
+        salt: see `hashed_index`.
+    """
+    weight = np.where(is_nic, np.minimum(paths, _MOST_PATHS), 1).astype(np.int64)
+    totals = np.bincount(of, weight).astype(np.int64)
+    drawn = np.cumsum(totals) - totals + hashed_index(totals, salt)
+    return np.searchsorted(np.cumsum(weight), drawn, side="right")

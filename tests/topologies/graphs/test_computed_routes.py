@@ -119,3 +119,16 @@ def test_a_dragonfly_is_searched_between_its_routers(failed):
         pairs = hosts[all_pairs(network)]
         found = routes(network, pairs, spread="hashed", failed=failed)
         assert np.array_equal(np.diff(found.start), expected.ravel())
+
+
+def test_hashed_paths_on_rails_load_the_spines_as_split_paths_do_on_average():
+    speeds = {"fabric_bandwidth": 9e10, "bandwidth": 1e10}
+    delays = {"fabric_latency": 0.0, "latency": 0.0}
+    network = build("rail-optimized", servers=16, rails=8, spines=8, **speeds, **delays)
+    split, hashed = (
+        routes(network, all_pairs(network), spread=spread).loads(1.0, network.num_links)
+        for spread in ("split", "hashed")
+    )
+    uplinks = slice(4 * network.num_hosts, None)
+    assert hashed[uplinks].sum() == pytest.approx(split[uplinks].sum(), rel=0.02)
+    assert hashed[uplinks].max() > split[uplinks].max()

@@ -16,7 +16,7 @@ MODULE = sys.modules["rehearsal.topologies.graphs.routes"]
 laws = settings(derandomize=True, deadline=None, max_examples=100, database=None)
 
 
-def nothing_near(graph, start, end, receiver, **options):
+def nothing_near(graph, start, end, choice):
     return np.zeros(len(start), bool), []
 
 
