@@ -35,6 +35,7 @@ class Moves:
         source, target: states before and after each move.
         link: that the move crosses.
         latency: of that link [s].
+        weight: with which the move counts in `Distances.paths`; usually 1 [1].
         is_nic: whether that link leads from a host to a switch.
         after: moves out of each state, state by state.
         after_start: where each state's moves begin in `after`.
@@ -47,6 +48,7 @@ class Moves:
     target: Integers
     link: Integers
     latency: Floats
+    weight: Floats
     is_nic: Booleans
     after: Integers
     after_start: Integers
@@ -117,7 +119,7 @@ def moves(
         )
         link = np.concatenate([link[climbs], link[falls], link[falls]])
         num_states *= 2
-    return _moves(network, np.arange(num_states), source, target, link)
+    return moves_between(network, np.arange(num_states), source, target, link)
 
 
 @lru_cache(maxsize=4)
@@ -143,7 +145,7 @@ def core(network: Network, *, up_down: bool, failed: tuple[int, ...]) -> Core:
     move = (up[graph.source] < 0) & (up[graph.target] < 0)
     source, target = state[graph.source[move]], state[graph.target[move]]
     return Core(
-        _moves(network, kept, source, target, graph.link[move]), state, up, down
+        moves_between(network, kept, source, target, graph.link[move]), state, up, down
     )
 
 
@@ -158,9 +160,10 @@ def host_hops(network: Network, hosts: Integers, failed: tuple[int, ...]) -> Int
     return hops
 
 
-def _moves(
+def moves_between(
     network: Network, node: Integers, source: Integers, target: Integers, link: Integers
 ) -> Moves:
+    """Moves between states, each of which is some node; see `Moves`."""
     num_states, hosts = len(node), network.num_hosts
     after, after_start = grouped(source, num_states)
     before, before_start = grouped(target, num_states)
@@ -170,6 +173,7 @@ def _moves(
         target=target,
         link=link,
         latency=network.latency[link],
+        weight=np.ones(len(link)),
         is_nic=(network.source[link] < hosts) & (network.target[link] >= hosts),
         after=after,
         after_start=after_start,
@@ -221,7 +225,7 @@ def distances(
         ahead = row[of], state[of]
         delay = graph.latency[move] + latency[ahead]
         np.minimum.at(latency.reshape(-1), key, delay)
-        np.add.at(paths.reshape(-1), key, paths[ahead])
+        np.add.at(paths.reshape(-1), key, paths[ahead] * graph.weight[move])
         # Each state once, without sorting: the place that was written last.
         place = np.arange(len(key))
         hops.reshape(-1)[key] = place

@@ -6,21 +6,21 @@ grid. `spread` says how they are used: `one` of them, the least in latency and t
 link number; `split` evenly over all of them, as ideal multipath does; or `hashed`, at
 every hop one of the next links by a hash of the pair, as real ECMP does.
 
-Regular topologies compute their routes (`layouts.py`). Other graphs are searched, and
-so are the pairs that have a failed link on one of their paths.
+Regular topologies compute their routes (`layouts.py`). A pair with a failed link on
+some of its paths keeps the others. Other graphs, and pairs with none, are searched.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 from numpy.typing import ArrayLike
 
-from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, sums
+from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand, sums
 from rehearsal.topologies.graphs.dimension_order import dimension_order
 from rehearsal.topologies.graphs.layouts import Block, Request, Spread
 from rehearsal.topologies.graphs.near import near_steps
@@ -32,10 +32,12 @@ from rehearsal.topologies.graphs.paths import (
     core,
     distances,
     moves,
+    moves_between,
 )
 from rehearsal.topologies.graphs.walking import Choice, Step, walk
 
 Paths = Literal["shortest", "up-down", "dimension-order"]
+_PAIRS = 1 << 12  # whose healthy paths are held at once, to bound memory
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -131,18 +133,46 @@ def routes(  # noqa: PLR0913 - two arguments and five options
     computed = _computed(network, request, bundles)
     if not gone:
         return computed
-    all_paths = request._replace(spread="split", faulty=bundles.faulty)
-    every = _computed(network, all_paths, bundles)
+    return _around_failures(network, request, computed, gone, paths)
+
+
+def _around_failures(
+    network: Network,
+    request: Request,
+    computed: Routes,
+    gone: tuple[int, ...],
+    paths: Paths,
+) -> Routes:
+    """Computed routes, with new ones for the pairs whose paths cross failed links."""
+    bundles, is_bundled = _bundles(network, gone), request.faulty is not None
+    ends, (spread, seed) = np.stack(request[:2], 1), request[2:4]
+    every = computed
+    if not is_bundled:
+        all_paths = request._replace(spread="split", faulty=bundles.faulty)
+        every = _computed(network, all_paths, bundles)
     owner = np.repeat(np.arange(len(ends)), np.diff(every.start))
-    hit = np.unique(owner[np.isin(every.link, gone)])
-    found = _searched(network, ends[hit], gone, paths=paths, spread=spread, seed=seed)
+    is_left = np.zeros(len(ends), bool)
+    is_left[owner[np.isin(every.link, gone)]] = True
+    tables, rerouted = [computed], []
+    hit = np.flatnonzero(is_left & (network.num_switches > 0))
+    for first in range(0, len(hit), _PAIRS):
+        some = hit[first : first + _PAIRS]
+        part = request._replace(sender=ends[some, 0], receiver=ends[some, 1])
+        has_path, found = _surviving(network, part, bundles, gone)
+        tables.append(found)
+        rerouted.append(some[has_path])
+        is_left[some[has_path]] = False
+    found = _searched(
+        network, ends[is_left], gone, paths=paths, spread=spread, seed=seed
+    )
     if is_bundled:
         keep = bundles.representative[found.link] == found.link
         start = np.append(0, np.cumsum(keep))[found.start]
         found = Routes(start, found.link[keep], found.fraction[keep], found.latency)
+    changed = np.concatenate([*rerouted, np.flatnonzero(is_left)])
     row = np.arange(len(ends))
-    row[hit] = len(ends) + np.arange(len(hit))
-    return stacked([computed, found]).rows(row)
+    row[changed] = len(ends) + np.arange(len(changed))
+    return stacked([*tables, found]).rows(row)
 
 
 def representatives(
@@ -163,11 +193,13 @@ class _Bundles(NamedTuple):
     Fields:
         faulty: failed and degraded links.
         representative: of each link.
+        size: links that each link represents [1].
         latency: of each representative, summed over its bundle [s].
     """
 
     faulty: Integers
     representative: Integers
+    size: Integers
     latency: Floats
 
 
@@ -177,7 +209,8 @@ def _bundles(network: Network, failed: tuple[int, ...]) -> _Bundles:
     faulty = np.array([*failed, *network.slowed], np.int64)
     representative = network.layout.representatives(faulty)
     latency = sums(representative, network.latency, network.num_links)
-    return _Bundles(faulty, representative, latency)
+    size = np.bincount(representative, minlength=network.num_links)
+    return _Bundles(faulty, representative, size, latency)
 
 
 def _computed(network: Network, request: Request, bundles: _Bundles) -> Routes:
@@ -197,6 +230,46 @@ def _computed(network: Network, request: Request, bundles: _Bundles) -> Routes:
         # Sorted, so that rounding does not depend on the direction of the route.
         latency[block.pair] = np.sort(delays[block.link[0]] * block.fraction).sum()
     return Routes(start, link, fraction, latency)
+
+
+def _surviving(
+    network: Network, request: Request, bundles: _Bundles, gone: tuple[int, ...]
+) -> tuple[Booleans, Routes]:
+    """Which pairs keep a shortest path of the healthy network, and their routes.
+
+    Each pair's healthy paths become states of its own, and all end in state 0, so one
+    search serves all pairs. A link that represents a bundle counts with the bundle's
+    share of the healthy traffic that leaves its node.
+    """
+    sender, receiver = request.sender, request.receiver
+    healthy = _computed(network, request._replace(spread="split"), bundles)
+    pair, link = np.repeat(np.arange(len(sender)), np.diff(healthy.start)), healthy.link
+    first = (pair + 1) * network.num_nodes
+    is_last = network.target[link] == receiver[pair]
+    keys, source = np.unique(
+        np.append(0, first + network.source[link]), return_inverse=True
+    )
+    source = source[1:]
+    target = np.searchsorted(keys, np.where(is_last, 0, first + network.target[link]))
+    works = ~np.isin(link, gone)
+    ways = source[works], target[works], link[works]
+    graph = moves_between(network, keys % network.num_nodes, *ways)
+    if request.faulty is not None:
+        share = healthy.fraction * bundles.size[link]
+        share /= sums(source, share, len(keys))[source]
+        graph = replace(graph, weight=share[works])
+    reached = distances(graph, np.zeros(1, np.int64))
+    start = np.searchsorted(
+        keys, (np.arange(len(sender)) + 1) * network.num_nodes + sender
+    )
+    has_path = reached.hops[0, start] != UNREACHED
+    start = start[has_path]
+    choice = Choice(request.spread, request.seed, sender[has_path], receiver[has_path])
+    steps = walk(graph, reached, np.zeros_like(start), start, choice)
+    found = _collect(network, len(start), steps)
+    if request.faulty is not None:
+        found = replace(found, fraction=found.fraction / bundles.size[found.link])
+    return has_path, found
 
 
 def _searched(  # noqa: PLR0913 - as `routes`

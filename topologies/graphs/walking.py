@@ -58,7 +58,7 @@ def walk(
         of, move = _nearer(graph, distances, row[pair], state)
         ahead = row[pair[of]], graph.target[move]
         if spread == "split":
-            share = share[of] * distances.paths[ahead]
+            share = share[of] * distances.paths[ahead] * graph.weight[move]
             share /= distances.paths[row[pair[of]], state[of]]
             pair = pair[of]
         else:

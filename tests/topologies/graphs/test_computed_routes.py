@@ -100,6 +100,24 @@ def test_a_representative_has_the_load_and_bandwidth_of_its_whole_bundle(spread)
         assert np.array_equal(wiring.bandwidth[wiring.representative], wiring.bandwidth)
 
 
+@pytest.mark.parametrize("spread", SPREADS)
+def test_failed_uplinks_need_no_search_of_the_whole_network(spread):
+    network = build("fat-tree", k=8, bandwidth=1e10, latency=1e-6)
+    uplinks = np.arange(2 * network.num_hosts, network.num_links)
+    failed = np.random.default_rng(0).choice(uplinks, 6).tolist()
+    options = {"paths": "up-down", "spread": spread, "failed": failed}
+    pairs = all_pairs(network)
+    expected = routes(replace(network, layout=None), pairs, **options)
+    core.cache_clear()
+    wiring = Wiring(network=network, **options)
+    found = wiring.routes(pairs, bundled=True)
+    assert core.cache_info().misses == 0
+    amounts = np.random.default_rng(1).random(len(pairs))
+    loads = found.loads(amounts, network.num_links)[wiring.representative]
+    np.testing.assert_allclose(loads, expected.loads(amounts, network.num_links), 1e-12)
+    np.testing.assert_allclose(found.latency, expected.latency, 1e-12)
+
+
 def test_a_bundled_route_across_a_large_fat_tree_has_six_links():
     network = build("fat-tree", k=32, bandwidth=1e10, latency=0.0)
     pair = [(0, network.num_hosts - 1)]
