@@ -2,16 +2,20 @@
 
 import pytest
 
-from rehearsal import Plan, simulate
+from rehearsal import Plan, search, simulate
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.output.page.variants import variant_method, variants_of
 from rehearsal.simulator.planning.ideal_switch import on_a_switch
-from rehearsal.simulator.prediction.results.estimated_step import estimate_step
+from rehearsal.simulator.prediction.results import estimated_step
 from rehearsal.simulator.prediction.sweeping.measuring import Estimate, measured
 from rehearsal.topologies.units import format_quantity
 
 SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
 CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
+
+
+def estimate_step(plan):
+    return estimated_step.estimate_step(plan, Estimate().max_overlap)
 
 
 def plan_on(nodes=16, parallelism=None, **network):
@@ -104,3 +108,32 @@ def test_variants_keep_the_contention_of_the_plan(monkeypatch):
     assert variants_of(result).grid.cells[2][0] == format_quantity(
         correction * twice, "s"
     )
+
+
+@pytest.fixture(scope="module")
+def searched():
+    keep = ["parallelism.context", "parallelism.expert", "parallelism.recompute"]
+    return search(plan_on(32, oversubscription=4), keep=keep, fresh=True)
+
+
+def test_the_best_layout_of_a_search_is_simulated_in_full(searched):
+    best = searched.ranked[0].measures
+    assert not best.is_estimate
+    assert best.step_time_s == simulate(searched.best).step_time_s
+
+
+def test_a_search_marks_its_estimates(searched):
+    estimates = [point for point in searched.ranked if point.measures.is_estimate]
+    assert estimates
+    for point in estimates:
+        time = point.measures.step_time_s
+        assert f"~{format_quantity(time, 's')}" in searched.text()
+        assert time == pytest.approx(simulate(point.plan).step_time_s, rel=0.1)
+    assert "~ Estimate" in searched.answer
+    for rows in (searched.rows, searched.to_json()["plans"]):
+        assert sum(row["is_estimate"] for row in rows) == len(estimates)
+
+
+def test_the_first_change_is_simulated_in_full(searched):
+    change = searched.first_change
+    assert change.measures.step_time_s == simulate(change.plan).step_time_s

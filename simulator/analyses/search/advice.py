@@ -7,11 +7,21 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses.scaling.answer import PART_NAMES
 from rehearsal.simulator.analyses.scaling.stopping import PARTS
-from rehearsal.simulator.analyses.search.evaluation import fits, is_launchable, is_safe
+from rehearsal.simulator.analyses.search.evaluation import (
+    fits,
+    is_estimate,
+    is_launchable,
+    is_safe,
+)
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.measured_kinds import is_unmeasured
 from rehearsal.simulator.analyses.search.whole_run import spent
-from rehearsal.simulator.analyses.search.wording import description, gpus, stage_layers
+from rehearsal.simulator.analyses.search.wording import (
+    description,
+    gpus,
+    stage_layers,
+    step,
+)
 from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.stages import stage_list
 from rehearsal.simulator.planning.libraries import unsupported
@@ -69,9 +79,8 @@ def _listed(search: Search, point: Point, mark: str) -> list[str]:
     layout, measures = Layout.of(point), point.measures
     assert measures
     size = f"{gpus(measures.devices)}, " if len(search.request.nodes) > 1 else ""
-    time = format_quantity(measures.step_time_s, "s")
     memory = format_memory(measures.memory_peak_bytes)
-    lines = [f"  {mark} {time}, {memory}: {size}{description(layout)}"]
+    lines = [f"  {mark} {step(measures)}, {memory}: {size}{description(layout)}"]
     if layout.pipeline > 1:
         lines.append(f"     layers per stage: {stage_list(stage_layers(point) or [])}")
     return lines
@@ -158,6 +167,8 @@ def _legend(search: Search) -> list[str]:
         lines.append("* Pareto-optimal in step time, memory and GPU count.")
     if any(map(is_unmeasured, search.points)):
         lines.append("? Not validated: no published run has this kind of layout.")
+    if any(map(is_estimate, (*search.points, *search.risky))):
+        lines.append("~ Estimate without contention between collectives.")
     return lines
 
 

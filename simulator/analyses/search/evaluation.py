@@ -16,12 +16,14 @@ from rehearsal.simulator.planning.workers import workers_on
 from rehearsal.simulator.prediction.memory.devices import fullest_device
 from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.step.steady import microbatches_to_run
+from rehearsal.simulator.prediction.sweeping.measuring import Estimate, Method
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 _LEAST_WORK: Count = 200  # of any prediction
 _CHECK_WORK: Count = 100
+_ALWAYS_ESTIMATED: Count = 10_000  # work beyond which a graph may take minutes
 _PER_GATHERED_LAYER = 2  # passes that a layer counts as under ZeRO-3
 _PER_PAIRED_LAYER = 6  # and where a forward and a backward pass overlap
 
@@ -63,11 +65,21 @@ class Evaluator:
         return Check("out of memory" if memory > request.memory else "", memory)
 
     def predict(self, layout: Layout) -> Point:
-        """Predict a layout with the event engine, or read it from the cache."""
+        """Predict a layout, by an estimate on a large graph; results are cached."""
+        is_long = self.work_of(layout) > _ALWAYS_ESTIMATED
+        return self._answer(
+            layout, Estimate(max_overlap=inf) if is_long else Estimate()
+        )
+
+    def simulate(self, layout: Layout) -> Point:
+        """The same with the event engine on any network."""
+        return self._answer(layout, "event")
+
+    def _answer(self, layout: Layout, method: Method) -> Point:
         plan = self._request.plan
         self.work += self.work_of(layout)
         devices = layout.nodes * plan.cluster.devices_per_node
-        asked = Question(plan, layout.settings, changes(plan, layout), "event", devices)
+        asked = Question(plan, layout.settings, changes(plan, layout), method, devices)
         ((_, point),) = self._predictions.each([asked])
         return point
 
@@ -102,6 +114,11 @@ def step_time(point: Point) -> Seconds:
     """Step time of a predicted layout [s]."""
     assert point.measures
     return point.measures.step_time_s
+
+
+def is_estimate(point: Point) -> bool:
+    """Whether a layout's step time leaves out contention between its collectives."""
+    return point.measures is not None and point.measures.is_estimate
 
 
 def _memory(point: Point, request: Request) -> Bytes:

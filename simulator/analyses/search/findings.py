@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from rehearsal.simulator.analyses.scaling.curve import Scaling
 from rehearsal.simulator.analyses.search.advice import answer
+from rehearsal.simulator.analyses.search.evaluation import is_estimate
 from rehearsal.simulator.analyses.search.layout import KEYS, Layout
 from rehearsal.simulator.analyses.search.measured_kinds import is_unmeasured
 from rehearsal.simulator.analyses.search.optimizer import NUM_ALTERNATIVES
@@ -41,7 +42,7 @@ class Search(Tabular):
         request: what was asked for.
         ranked: layouts that fit and are not close to OOM, the best first.
         own: the plan as it was given; also in `ranked` if it qualifies.
-        num_priced: layouts that the event engine predicted [1].
+        num_priced: layouts that were predicted [1].
         left_out: the number of pruned layouts, by reason.
         relaxations: if nothing fits, changes to the request with which something does.
         risky: layouts that are better than the best, but close to OOM.
@@ -125,6 +126,7 @@ class Search(Tabular):
             later |= {key: row.pop(key) for key in _LAST_KEYS}
             modules = KEYS["recompute_modules"]
             later[modules] = _spaced(later[modules])
+            later["is_estimate"] = is_estimate(point)
             first = {"rank": ranks.get(id(point)), "is_own": point is self.own}
             rows.append(first | row | later)
         return rows
@@ -203,6 +205,7 @@ class Search(Tabular):
                 "is_on_front": id(point) in front,
                 "is_measured": not is_unmeasured(point),
                 "is_to_try": id(point) in to_try,
+                "is_estimate": is_estimate(point),
                 **fields,
                 "set": {k: v for k, v in fields["set"].items() if v is not None},
                 "layers_per_stage": stage_layers(point),

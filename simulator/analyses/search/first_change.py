@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import combinations
+from typing import Any
 
 from rehearsal.simulator.analyses.search.evaluation import (
     Evaluator,
+    is_estimate,
     is_safe,
     merit,
     step_time,
@@ -40,7 +42,12 @@ def first_change(
     ]
     evaluator = Evaluator(request, predictions)
 
-    def gains(choices: Sequence[tuple[str, ...]]) -> list[Point]:
+    def is_gain(point: Point) -> bool:
+        return is_safe(point, request) and (
+            not is_safe(own, request) or merit(point, request) < merit(own, request)
+        )
+
+    def gains(choices: Sequence[tuple[str, ...]]) -> list[tuple[Point, dict[str, Any]]]:
         points = []
         for choice in choices:
             has_modules = "recompute" in choice and target.recompute_modules
@@ -51,20 +58,23 @@ def first_change(
             if evaluator.check(layout).memory > request.safe_memory:
                 continue
             point = evaluator.predict(layout)
-            if is_safe(point, request) and (
-                not is_safe(own, request) or merit(point, request) < merit(own, request)
-            ):
+            if is_gain(point):
                 settings = {KEYS[name]: getattr(target, name) for name in taken}
-                points.append(replace(point, settings=settings))
+                points.append((point, settings))
         return points
 
     found = gains([(name,) for name in names])
     enough = step_time(own) - _LARGE * (step_time(own) - step_time(best))
-    if not any(step_time(point) < enough for point in found):
+    if not any(step_time(point) < enough for point, _ in found):
         found += gains(
             [p for p in combinations(names, 2) if not _ENABLING.isdisjoint(p)]
         )
-    return min(found, key=lambda point: merit(point, request), default=None)
+    if not found:
+        return None
+    point, settings = min(found, key=lambda each: merit(each[0], request))
+    if is_estimate(point):
+        point = evaluator.simulate(Layout.of(point))
+    return replace(point, settings=settings) if is_gain(point) else None
 
 
 def _mixed(given: Layout, target: Layout, names: Sequence[str]) -> Layout | None:

@@ -16,6 +16,7 @@ from math import inf
 from rehearsal.simulator.analyses.search.evaluation import (
     Evaluator,
     fits,
+    is_estimate,
     is_launchable,
     is_safe,
     merit,
@@ -115,6 +116,11 @@ def search(  # noqa: PLR0913 - a job and its options
             layout = layout_of(request.plan)
             others = {k: point for k, point in outcome.points.items() if k != layout}
             outcome.points = {layout: own, **others}  # first, so that it wins ties
+        if not is_interrupted:
+            try:
+                _simulate_best(request, predictions, outcome, deadline)
+            except KeyboardInterrupt:
+                is_interrupted = True
         ranked, risky, too_costly = _ranking(request, outcome, own)
         is_complete = outcome.is_complete and not is_interrupted
         gain = None
@@ -193,6 +199,24 @@ def _optimize(
             with collector_paused():
                 evaluator = Evaluator(request, predictions)
                 Optimizer(request, nodes, evaluator, outcome).run(limit, show)
+
+
+def _simulate_best(
+    request: Request, predictions: Predictions, outcome: Outcome, deadline: Seconds
+) -> None:
+    """Simulate estimated layouts in full, the best first, until the best is exact."""
+    evaluator = Evaluator(request, predictions)
+    while time.monotonic() < deadline:
+        allowed = _allowed(request, outcome.points.values())
+        usable = (point for point in allowed if is_launchable(point, request))
+        best = min(usable, key=lambda point: merit(point, request), default=None)
+        if best is None or not is_estimate(best):
+            return
+        layout = next(key for key, point in outcome.points.items() if point is best)
+        outcome.points[layout] = point = evaluator.simulate(layout)
+        if not point.measures:
+            del outcome.points[layout]
+            outcome.pruned[f"cannot run: {point.reason}"] += 1
 
 
 def _allowed(request: Request, points: Iterable[Point]) -> list[Point]:

@@ -8,12 +8,17 @@ from typing import TYPE_CHECKING
 from rehearsal.simulator.analyses.search.advice import advice, incomplete, slower_by
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.measured_kinds import is_unmeasured
-from rehearsal.simulator.analyses.search.wording import gpus, schedule, shard_group
+from rehearsal.simulator.analyses.search.wording import (
+    gpus,
+    schedule,
+    shard_group,
+    step,
+)
 from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.simulator.output.reporting.html import html_page
 from rehearsal.simulator.planning.tables.value_types import ORDERS
 from rehearsal.simulator.prediction.sweeping.points import Point
-from rehearsal.topologies.units import format_quantity, number_in
+from rehearsal.topologies.units import number_in
 
 if TYPE_CHECKING:
     from rehearsal.simulator.analyses.search.findings import Search
@@ -106,7 +111,7 @@ def choices(point: Point) -> dict[str, str]:
         "MBS": str(layout.micro),
         "schedule": schedule(layout),
         "recompute": f"{len(modules)} mod." if modules else layout.recompute,
-        "step": format_quantity(measures.step_time_s, "s") if measures else "-",
+        "step": step(measures) if measures else "-",
         "GiB": f"{memory:.1f}" if memory else "-",
     }
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.planning.tables.value_types import ORDERS
 from rehearsal.simulator.prediction.step.job import staged
-from rehearsal.simulator.prediction.sweeping.points import Point
+from rehearsal.simulator.prediction.sweeping.points import Measures, Point
+from rehearsal.topologies.units import format_quantity
 
 
 def gpus(count: int) -> str:
@@ -60,3 +61,8 @@ def description(layout: Layout) -> str:
 def stage_layers(point: Point) -> list[int] | None:
     """Layers per virtual stage of a search result; None if it has no plan."""
     return staged(point.plan).layers_per_stage if point.plan else None
+
+
+def step(measures: Measures) -> str:
+    """A step time, marked `~` if it is an estimate."""
+    return "~" * measures.is_estimate + format_quantity(measures.step_time_s, "s")

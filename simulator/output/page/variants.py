@@ -23,7 +23,6 @@ from rehearsal.topologies.units import Ratio
 _MOST_KEYS = 8
 _MOST_CELLS, _FEWEST_CELLS = 64, 8
 _MOST_SPANS = 250_000  # of the predictions of a grid together
-_MOST_ROUTED = 128  # GPUs on a graph up to which variants are simulated in full
 _TOLERANCE: Ratio = 0.05  # of the plan's own estimate, for its variants to be estimated
 _CAVEAT = (
     "The chart and the sliders show estimates, which time each collective alone on the"
@@ -58,12 +57,9 @@ def variants_of(result: Prediction) -> Variants:
 
 def variant_method(result: Prediction) -> Method:
     """The quickest method that reproduces a prediction."""
-    plan = result.plan
     if not result.routed:
         return "analytical"  # both engines agree where no link is shared
-    from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
-
-    if plan.world_size > _MOST_ROUTED and (estimate := estimate_step(plan)):
+    if estimate := Estimate().of(result.plan):
         correction = result.step_time_s / estimate.step_time_s
         if abs(correction - 1) <= _TOLERANCE:
             return Estimate(correction)

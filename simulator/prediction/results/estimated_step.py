@@ -18,19 +18,18 @@ from rehearsal.simulator.prediction.step.job import staged
 from rehearsal.simulator.process.collector import collector_paused
 from rehearsal.topologies.units import Ratio
 
-_MOST_OVERLAP: Ratio = 0.05  # of a step
-
 
 @collector_paused()
-def estimate_step(plan: Plan) -> Prediction | None:
+def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
     """Predict a plan as on a switch, with messages as slow as they are on its graph.
 
     Args:
         plan: whose micro-batch size is set.
+        max_overlap: share of the step in which messages may run at the same time [1].
 
     Returns:
-        None where that would miss much contention: with anything but the plan's own
-        collectives on the graph, or if those often run at the same time.
+        None where that could miss much contention: if messages overlap for longer, or
+        the graph carries anything but the plan's own collectives.
     """
     switched = on_a_switch(plan)
     if not _has_only_collectives(plan) or switched.cluster.has_graph:
@@ -42,7 +41,7 @@ def estimate_step(plan: Plan) -> Prediction | None:
     pricer = sampled_pricer(plan, stages.pricer, place)
     timed = time_step(replace(stages, plan=switched, pricer=pricer))
     _, timeline = timed.rounds.one_more
-    if _overlap(timeline) > _MOST_OVERLAP:
+    if _overlap(timeline) > max_overlap:
         return None
     return prediction_of(timed, "analytical", seed=0)
 

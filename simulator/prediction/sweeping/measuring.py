@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
@@ -11,11 +12,30 @@ from rehearsal.simulator.prediction.results.utilization import model_flop
 from rehearsal.simulator.prediction.sweeping.points import Measures
 from rehearsal.topologies.units import Ratio
 
+_MOST_ROUTED = 128  # GPUs on a graph up to which the full simulation is about as quick
+
 
 class Estimate(NamedTuple):
-    """`estimate_step` with a factor on its times, or else the event engine."""
+    """On a large graph `estimate_step`; the event engine wherever that has no answer.
 
-    correction: Ratio
+    Fields:
+        correction: factor on the times of an estimate [1].
+        max_overlap: see `estimate_step` [1].
+    """
+
+    correction: Ratio = 1.0
+    max_overlap: Ratio = 0.05
+
+    def of(self, plan: Plan) -> Measures | None:
+        """The estimate of a plan with micro-batches, if there is one."""
+        if not plan.cluster.has_graph or plan.world_size <= _MOST_ROUTED:
+            return None
+        from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
+
+        result = estimate_step(plan, self.max_overlap)
+        if result is None:
+            return None
+        return replace(measures_of(result).slowed(self.correction), is_estimate=True)
 
 
 Method = Engine | Estimate
@@ -23,13 +43,9 @@ Method = Engine | Estimate
 
 def measured(plan: Plan, method: Method) -> Measures:
     """Figures that a method predicts for a plan with micro-batches."""
-    if not isinstance(method, Estimate):
-        return measures_of(predict(plan, engine=method))
-    from rehearsal.simulator.prediction.results.estimated_step import estimate_step  # noqa: PLC0415 - NumPy
-
-    if estimate := estimate_step(plan):
-        return measures_of(estimate).slowed(method.correction)
-    return measures_of(predict(plan))
+    if isinstance(method, Estimate):
+        return method.of(plan) or measures_of(predict(plan))
+    return measures_of(predict(plan, engine=method))
 
 
 def measures_of(result: Prediction) -> Measures:

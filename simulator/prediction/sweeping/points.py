@@ -40,6 +40,7 @@ class Measures:
         breakdown: parts of the step, averaged over devices.
         memory_peak_bytes: on the fullest device [B].
         memory_capacity_bytes: of a device [B].
+        is_estimate: whether contention between collectives on a graph was skipped.
     """
 
     devices: int
@@ -52,6 +53,7 @@ class Measures:
     breakdown: Breakdown
     memory_peak_bytes: Bytes
     memory_capacity_bytes: Bytes
+    is_estimate: bool = False
 
     @property
     def fits(self) -> bool:
