@@ -45,6 +45,8 @@ from rehearsal.topologies.units import Ratio, Seconds
 _ROUNDING: Ratio = 1e-12  # of a step, in the time of each op
 _UNLIKE = (1, 12)  # micro-batches until rounds are alike; then four times as many
 _WORTH: Ratio = 0.7  # of all rounds: running more of them saves nothing
+# Shared links often have no period, and a report simulates a short step twice.
+_WORTH_ON_A_GRAPH: Ratio = 0.45
 # Ops of a step with a backlog that are simulated in full. Its streams drift against
 # each other, so only that divides the exposed time exactly among kinds of messages.
 _MOST_OPS = 100_000
@@ -161,7 +163,8 @@ def _numbers_of(
     if rounds is None or cluster.background or cluster.shared_cores:
         return
     size, under_way = rounds(pipeline)
-    most = _WORTH * (microbatches // size)
+    worth = _WORTH_ON_A_GRAPH if cluster.has_graph else _WORTH
+    most = worth * (microbatches // size)
     unlike, more = (ceil(each / size) for each in _UNLIKE)
     while (few := ceil(under_way / size) + unlike) + 1 < most:
         yield few, size
