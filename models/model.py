@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, TypeVar
 
 from rehearsal.models.captured.recorded import Recorded
 from rehearsal.models.mixture import ExpertLinear
@@ -20,6 +20,7 @@ from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.models.wiring import CHAIN, PREVIOUS, Reads
 from rehearsal.models.work import Share
 
+_Number = TypeVar("_Number", int, float)
 LayerRole = Literal["embedding", "block", "head"]
 
 
@@ -117,6 +118,7 @@ class Model:
         model_type: that of its Hugging Face config.json, if it was read from one.
         refusals: why `tensor`, `expert` or `context` parallelism does not apply to a
             captured model.
+        counts: how often each distinct layer occurs, in the order of `layers` [1].
     """
 
     name: str
@@ -128,6 +130,11 @@ class Model:
     shape: TransformerShape | None = None
     model_type: str = ""
     refusals: Mapping[str, str] = field(default_factory=dict)
+    counts: Counter[Layer] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        """Count equal layers, which are one object."""
+        object.__setattr__(self, "counts", Counter(self.layers))
 
     @property
     def is_captured(self) -> bool:
@@ -137,22 +144,22 @@ class Model:
     @property
     def parameters(self) -> int:
         """Trainable parameters, tied weights once [1]."""
-        return sum(layer.parameters for layer in self.layers)
+        return self._summed(lambda layer: layer.parameters)
 
     @property
     def active_parameters(self) -> int:
         """Parameters that one token meets, the whole embedding included [1]."""
-        return sum(layer.active_parameters for layer in self.layers)
+        return self._summed(lambda layer: layer.active_parameters)
 
     @property
     def frozen_parameters(self) -> int:
         """Parameters that are kept and do not learn [1]."""
-        return sum(op.parameters for layer in self.layers for op in layer.frozen)
+        return self._summed(lambda layer: sum(op.parameters for op in layer.frozen))
 
     @property
     def num_blocks(self) -> int:
         """Layers that a pipeline may divide [1]."""
-        return sum(layer.role == "block" for layer in self.layers)
+        return self._summed(lambda layer: int(layer.role == "block"))
 
     def even_stages(self, num_stages: int) -> tuple[int, ...]:
         """Blocks of each pipeline stage; the first stages take the remainder [1]."""
@@ -164,7 +171,7 @@ class Model:
         """Whether any operator is divided by tensor parallelism."""
         return any(
             operator.split is not Split.NONE
-            for layer in self.layers
+            for layer in self.counts
             for operator in layer.operators
         )
 
@@ -176,7 +183,7 @@ class Model:
         """
         grids = [
             (layer.name, operator.sliding.outputs)
-            for layer in dict.fromkeys(self.layers)
+            for layer in self.counts
             for operator in layer.operators
             if isinstance(operator, LocallyConnected | Elementwise)
             and operator.split is Split.PLACES
@@ -192,7 +199,6 @@ class Model:
         """FLOP of the backward pass of one sample [FLOP]."""
         return self._summed(Layer.backward_flop)
 
-    def _summed(self, flop: Callable[[Layer], float]) -> float:
+    def _summed(self, amount: Callable[[Layer], _Number]) -> _Number:
         """Sum over layers, equal ones computed once."""
-        counts = Counter(self.layers)
-        return sum(count * flop(layer) for layer, count in counts.items())
+        return sum(count * amount(layer) for layer, count in self.counts.items())

@@ -59,4 +59,4 @@ def _sharing_logits(operator: Operator) -> Operator:
 
 def num_mtp_layers(model: Model) -> int:
     """MTP layers among the model's blocks; they are the last ones [1]."""
-    return sum(layer.name == _BLOCK for layer in model.layers)
+    return sum(count for layer, count in model.counts.items() if layer.name == _BLOCK)

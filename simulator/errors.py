@@ -2,6 +2,7 @@
 
 RehearsalError                 1   base class; otherwise an internal error
 ├── PlanError                  2   the plan or request is invalid
+│   └── TooExpensive           2   it is valid, but would take too long to simulate
 ├── UnrunnableError            2   the plan cannot be executed here (`torch_engine`)
 ├── UnknownFormat              2   unsupported image format (`plot/style.py`)
 ├── Infeasible                 3   the plan is valid, but cannot run
@@ -84,6 +85,10 @@ class PlanError(RehearsalError):
         count = f"{len(self.faults)} problem{'s' * (len(self.faults) != 1)}"
         lines = [fault.text(self.source) for fault in self.faults]
         return "\n".join([*lines, f"{count} in {self.source or 'the plan'}"])
+
+
+class TooExpensive(PlanError):  # noqa: N818 - says what holds
+    """A valid plan whose simulation would exceed the limit on CPU time or memory."""
 
 
 class Infeasible(RehearsalError):  # noqa: N818 - says what holds

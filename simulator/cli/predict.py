@@ -14,7 +14,7 @@ from rehearsal.simulator.cli.options import (
     json_option,
     plan_options,
 )
-from rehearsal.simulator.cli.prediction import predict_plan
+from rehearsal.simulator.cli.prediction import locating_refusals, predict_plan
 
 
 @click.command(name=DEFAULT)
@@ -71,4 +71,5 @@ def predict(**options: Any) -> None:
     """Predict one plan and print a report (the default command)."""
     outputs = (options[name] for name in ("trace", "plot", "html", "plot_network"))
     check_outputs([options["plan"]], *outputs)
-    predict_plan(**options)
+    with locating_refusals(options["plan"], options["changes"]):
+        predict_plan(**options)

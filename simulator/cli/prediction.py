@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from rehearsal.topologies.graphs.arrays import Floats
 
 _Other = TypeVar("_Other", "CollectivePlan", "SimilaritySearchPlan")
+_RANDOM_TRIAL, _EQUAL_TRIAL = 1e-3, 1e-6  # least CPU time [s]
 
 
 def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predict`
@@ -63,7 +65,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         _predict_other(loaded, plot_network, seed, as_json=as_json)
         return
     _check_pictures(loaded, plot, plot_network)
-    _check_effort(loaded, plan, changes)
+    _check_effort(loaded, replicas or 1)
     from rehearsal.simulator.output.reporting.notes import plan_notes
     from rehearsal.simulator.prediction.defaults import with_micro_batches
 
@@ -102,21 +104,33 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
     _judge(loaded, values)
 
 
-def _check_effort(plan: Plan, path: str, changes: Sequence[str]) -> None:
-    """Refuse a plan that would take too long, with the line or override at fault."""
-    from rehearsal.simulator.errors import PlanError
-    from rehearsal.simulator.planning.text.files import read_text
-    from rehearsal.simulator.planning.text.overrides import given_by, parse_override
-    from rehearsal.simulator.planning.text.reading import located
+def _check_effort(plan: Plan, trials: int) -> None:
+    """Refuse a plan, or a number of trials, that would take too long."""
     from rehearsal.simulator.prediction.effort import check_effort
+    from rehearsal.simulator.process.limits import Effort, check_limits
+
+    check_effort(plan)
+    time = _RANDOM_TRIAL if plan.is_run or plan.cluster.has_graph else _EQUAL_TRIAL
+    cause = f"there are {trials:,} trials"
+    check_limits([Effort(trials * time, "--replicas", cause, "use 1,000")])
+
+
+@contextmanager
+def locating_refusals(path: str, changes: Sequence[str]) -> Iterator[None]:
+    """Add the line or override at fault to a refusal for time or memory."""
+    from rehearsal.simulator.errors import TooExpensive
 
     try:
-        check_effort(plan)
-    except PlanError as error:
+        yield
+    except TooExpensive as error:
+        from rehearsal.simulator.planning.text.files import read_text
+        from rehearsal.simulator.planning.text.overrides import given_by, parse_override
+        from rehearsal.simulator.planning.text.reading import located
+
+        if error.faults[0].key.startswith("--"):
+            raise TooExpensive(error.faults, "the command line") from None
         faults = given_by([parse_override(each) for each in changes], error.faults)
-        raise PlanError(
-            located(faults, read_text(path)), error.source or path
-        ) from None
+        raise TooExpensive(located(faults, read_text(path)), path) from None
 
 
 def _spread(

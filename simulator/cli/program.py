@@ -16,7 +16,7 @@ from click import ClickException
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.cli.endings import Endings, listening
 from rehearsal.simulator.cli.plans_and_results import say
-from rehearsal.simulator.errors import RehearsalError
+from rehearsal.simulator.errors import RehearsalError, TooExpensive
 from rehearsal.simulator.output.reporting.plain import write_plainly
 from rehearsal.simulator.version import VERSION
 
@@ -73,6 +73,12 @@ def _explained(error: Exception, words: Sequence[str]) -> int:
     if isinstance(error, ClickException):
         error.show()
         return error.exit_code
+    if isinstance(error, MemoryError):
+        say(
+            "this machine has too little RAM for the request; use fewer nodes, layers"
+            ' or micro-batches, or cluster.network.topology = "switch"'
+        )
+        return TooExpensive.exit_code
     if isinstance(error, OSError):
         say(f"cannot write the output: {error.strerror}")
         return RehearsalError.exit_code

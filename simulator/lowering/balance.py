@@ -35,23 +35,26 @@ def balanced_sizes(
     count = len(blocks)
     until = [0.0, *accumulate(blocks)]
     longest = [0.0, *(before + until[j] for j in range(1, count + 1))]
-    cuts: list[list[int]] = []
+    rows = []
     for stage in range(1, num_stages):
         extra = after if stage == num_stages - 1 else 0.0
-        row, chosen = [float("inf")] * (count + 1), [0] * (count + 1)
+        row, i = [float("inf")] * (count + 1), stage
         for j in range(stage + 1, count + 1):
-            for i in range(j - 1, stage - 1, -1):
-                length = until[j] - until[i] + extra
-                if length > row[j]:  # and longer still from any earlier block
-                    break
-                time = max(longest[i], length)
-                if time <= row[j]:
-                    row[j], chosen[j] = time, i
+            # The first term rises with i and the second falls, so the best cut is where
+            # they cross, and that place only moves on as j grows.
+            while i < j - 1 and longest[i + 1] <= until[j] - until[i + 1] + extra:
+                i += 1
+            row[j] = max(longest[i], until[j] - until[i] + extra)
+            if i < j - 1:
+                row[j] = min(row[j], longest[i + 1])
         longest = row
-        cuts.append(chosen)
+        rows.append((stage, extra, row))
     ends = [count]
-    for chosen in reversed(cuts):
-        ends.append(chosen[ends[-1]])
+    for stage, extra, row in reversed(rows):  # of equal cuts, the earliest
+        j, i = ends[-1], ends[-1] - 1
+        while i > stage and until[j] - until[i - 1] + extra <= row[j]:
+            i -= 1
+        ends.append(i)
     ends.append(0)
     ends.reverse()
     return tuple(end - begin for begin, end in pairwise(ends))

@@ -17,8 +17,13 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import ORDERS
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Workload
+from rehearsal.simulator.process.limits import Effort, check_limits
 
 _LONGEST = 20_000  # passes of a step that is worth its memory until another comes
+# Least CPU time [s] and memory [B] of each; see `prediction/effort.py`.
+_PASS = 4e-6, 500.0
+_PIPELINED_PASS = 10e-6, 1.1e3
+_GATHERED_LAYER = 20e-6, 1.5e3
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +85,22 @@ def known_workload(
     """Result of `lower`, the same object for equal work."""
     step = _Step(stages, rows, plan)
     is_long = sum(map(len, rows)) > _LONGEST
+    check_limits([_effort(plan, stages, rows)])
     return (_workload.__wrapped__ if is_long else _workload)(step)
+
+
+def _effort(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule) -> Effort:
+    """Lower estimate for a step that is simulated pass by pass."""
+    mesh, count = plan.parallelism, sum(map(len, rows))
+    time, memory = _PIPELINED_PASS if len(rows) > 1 else _PASS
+    cause = f"all {count:,} passes of the step must be simulated"
+    if mesh.zero == 3 and mesh.shard > 1 and mesh.reshard and not mesh.layers:
+        layers = sum(len(each.stage.layers) for each in stages)
+        count = 2 * layers * (1 + max(action.microbatch for action in rows[0]))
+        time, memory = _GATHERED_LAYER
+        cause = f"all {count:,} ZeRO-3 all-gathers of the step must be simulated"
+    remedy = "use fewer micro-batches, and scale the step time by their number"
+    return Effort(count * time, "batch.global", cause, remedy, count * memory)
 
 
 @lru_cache(maxsize=64)

@@ -5,10 +5,12 @@ Loaded only for plans that name a graph and are run with the event engine.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.engines.graph import Graph, Times
+from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.engines.mapping.routing import Place, RoutedWorkload
 from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import FluidNetwork
@@ -27,9 +29,16 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
 from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.step.job import Job, job_graph, prepare
+from rehearsal.simulator.process.limits import Effort, check_limits
 from rehearsal.topologies.graphs import CutError
 from rehearsal.topologies.machine import Machine
 from rehearsal.topologies.units import Seconds
+
+# Least CPU time of each; see `effort.py`.
+_PER_MESSAGE: Seconds = 0.2e-6
+_PER_PULSE: Seconds = 15e-6
+_PER_CALL: Seconds = 130e-6
+_CONTENDED = 0.25  # share of a link that cross traffic is assumed to get
 
 
 def simulate_contended(
@@ -48,7 +57,11 @@ def simulate_contended(
     """
     background = job.plan.cluster.background
     tenant = _tenant(job, routed, graph)
+    if any(each.period for each in background):
+        duration = max(longest_path(replace(graph, pace=None)).end)
+        check_limits(_cross_traffic(background, duration, routed.builder))
     if is_expanded:
+        check_limits([_expansion(job, routed)])
         sent = {index: _Expanded(each) for index, each in tenant.sent.items()}
         tenant = Tenant(graph, sent)
     return _among(tenant, background, routed.builder)
@@ -69,7 +82,11 @@ def simulate_row(
     Raises:
         Infeasible: failed links cut the way of a flow, or of another job.
     """
-    count = len(row)
+    count, background = len(row), list(background)
+    duration = sum(traffic.isolated_time() for traffic in row)
+    cause = f"each of {count:,} calls is simulated among the cross traffic"
+    calls = Effort(count * _PER_CALL, "collective.calls", cause, "use fewer calls")
+    check_limits([calls, *_cross_traffic(background, duration, builder)])
     idle = [0.0] * count
     graph = Graph(
         busy=idle,
@@ -83,6 +100,30 @@ def simulate_row(
     )
     tenant = Tenant(graph, dict(enumerate(row)))
     return _among(tenant, background, builder).end
+
+
+def _expansion(job: Job, routed: RoutedWorkload) -> Effort:
+    """Lower estimate for sending every message of a step by itself."""
+    sent = (routed.traffic.get(op.body) for op in job.workload.ops)
+    count = sum(each.rounds.num_messages for each in sent if each is not None)
+    cause = f"each of {count:,} messages would be simulated separately"
+    return Effort(count * _PER_MESSAGE, "--expand", cause, "expand a smaller job")
+
+
+def _cross_traffic(
+    background: Iterable[BackgroundSection], duration: Seconds, builder: TrafficBuilder
+) -> Iterator[Effort]:
+    """Lower estimates for periodic flows beside a job that takes some time."""
+    rate = _CONTENDED * float(builder.router.bandwidth.min())
+    for number, each in enumerate(background):
+        if each.period and each.size is not None and rate:
+            count = round(duration / max(each.period, each.size / rate))
+            yield Effort(
+                count * _PER_PULSE,
+                f"cluster.background[{number}].period",
+                f"each of {count:,} messages of this flow is simulated separately",
+                "describe the flow by its rate instead",
+            )
 
 
 class _Expanded(NamedTuple):

@@ -242,7 +242,10 @@ def _is_quick(plan: Plan) -> bool:
     if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
         return True
     sync = plan.synchronization
-    steps = sync.period * sync.global_period * plan.num_microbatches
+    period = max(
+        sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound
+    )
+    steps = period * plan.num_microbatches
     return plan.world_size <= _MOST_DEVICES and steps <= _MOST_STEPS
 
 

@@ -20,6 +20,7 @@ from rehearsal.topologies.units import Seconds, format_quantity
 _PATIENCE: Seconds = 2.0  # what is done sooner needs no line
 _REFRESH: Seconds = 0.1
 _BEAT: Seconds = 0.5
+_ROUND = 10  # per second, from which a rate is shown as an integer
 _FALLBACK = (80, 24)  # columns and lines of a terminal that does not say
 
 
@@ -83,9 +84,8 @@ class Progress:
         if done > known:
             rate = (done - known) / (now - self._began)
             left = (self._total - done) / rate
-            line += (
-                f", {rate:.2g} per second, about {format_quantity(left, 's', 2)} left"
-            )
+            pace = f"{rate:,.0f}" if rate >= _ROUND else f"{rate:.2g}"
+            line += f", {pace} per second, about {format_quantity(left, 's', 2)} left"
         self._write(f"{line}: {detail}" if detail else line)
         self._shown_at = now
 

@@ -153,7 +153,12 @@ def host_hops(network: Network, hosts: Integers, failed: tuple[int, ...]) -> Int
     """Fewest links from each of some distinct hosts, by row, to each other [1]."""
     graph, state, up, _ = core(network, up_down=False, failed=failed)
     ends, of = np.unique(state[hosts], return_inverse=True)
-    hops = distances(graph, ends).hops[:, ends].T[np.ix_(of, of)]
+    block = block_size(graph)
+    rows = [
+        distances(graph, ends[first : first + block]).hops[:, ends]
+        for first in range(0, len(ends), block)
+    ]
+    hops = np.concatenate(rows).T[np.ix_(of, of)]
     cables = (up[hosts] >= 0).astype(np.int64)
     hops = np.where(hops == UNREACHED, UNREACHED, hops + cables + cables[:, None])
     np.fill_diagonal(hops, 0)
@@ -213,7 +218,7 @@ def distances(
     if origins is not None:
         is_wanted[:] = ~_dead_ends(graph)
         is_wanted[origins] = True
-    step = 0
+    step, left = 0, np.full(len(destinations), graph.num_states - 1)
     while len(row):
         step += 1
         of, place = expand(graph.before_start, state)
@@ -235,7 +240,10 @@ def distances(
         if origins is not None:
             goes_on = np.zeros(len(destinations), bool)
             goes_on[origins[0][hops[origins] == UNREACHED]] = True
-            row, state = row[goes_on[row]], state[goes_on[row]]
+        else:  # in a dense graph the last frontier is the costliest
+            left -= np.bincount(row, minlength=len(left))
+            goes_on = left > 0
+        row, state = row[goes_on[row]], state[goes_on[row]]
     return Distances(hops, latency, paths)
 
 

@@ -149,8 +149,16 @@ def recorded(plan: Plan, batches: int, seed: int) -> Setting:
         )
         remedy = f"use at most {MAX_GRADIENTS // setting.steps_per_batch:,} batches"
         raise PlanError([Fault("batches", problem, remedy)])
-    setting = replace(setting, history=History(setting.workers.count, steps))
+    history = History(setting.workers.count, steps)
+    setting = replace(setting, history=history)
     SCHEMES[setting.keys.scheme](setting).simulate()
+    if (done := history.totals[-1]) > steps + MAX_GRADIENTS:
+        problem = (
+            f"completing a period between exchanges needs {done:,} gradient"
+            f" computations, but the limit is {MAX_GRADIENTS:,}"
+        )
+        remedy = "use a shorter period or fewer workers"
+        raise PlanError([Fault("synchronization", problem, remedy)])
     return setting
 
 

@@ -39,6 +39,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.python_values import builtin
 from rehearsal.simulator.planning.text.reading import read_mapping
 from rehearsal.simulator.prediction.defaults import with_micro_batches
+from rehearsal.simulator.prediction.effort import check_search_effort
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
@@ -94,6 +95,7 @@ def search(  # noqa: PLR0913 - a job and its options
     began = time.monotonic()
     nodes, keep, margin, within, budget = builtin((nodes, keep, margin, within, budget))
     job = as_job(plan, keep)
+    check_search_effort(job.plan)
     request = make_request(
         job.plan if job.problem else with_micro_batches(job.plan),
         objective,

@@ -36,6 +36,7 @@ from rehearsal.simulator.cost_models.formulas.all_reduces import (
 )
 from rehearsal.simulator.cost_models.formulas.collectives import grain_of
 from rehearsal.simulator.engines.mapping.cables import has_switches
+from rehearsal.simulator.engines.mapping.effort import check_messages
 from rehearsal.simulator.engines.mapping.grids import grid_shape, grids, snakes
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
@@ -250,6 +251,13 @@ class TrafficBuilder:
             # The library's channels spread the buffer over the NICs of all ranks.
             ends = tuple(g[place::per_node] for g in ends for place in range(per_node))
             size /= per_node
+        check_messages(
+            self.router,
+            (pattern, name),
+            ends,
+            options.num_servers,
+            bundled=self.bundled,
+        )
         rounds = TABLE[pattern, name].rounds(len(ends[0]), size, options)  # type: ignore[index]  # no send
         latency = self.hosts.hop(ends[0])
         own = start + latency * sum(round_.count for round_ in rounds)

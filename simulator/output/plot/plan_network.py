@@ -13,6 +13,7 @@ from rehearsal.simulator.output.plot.network import draw
 from rehearsal.simulator.planning.machine_graph import build_machine, build_wiring
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
+from rehearsal.simulator.process.limits import Effort, check_limits
 from rehearsal.topologies.graphs.arrays import Floats
 from rehearsal.topologies.graphs.network import CutError
 from rehearsal.topologies.graphs.wiring import Wiring
@@ -21,6 +22,7 @@ from rehearsal.topologies.machine import Machine
 _UTILIZATION = "link utilization over the {span}"
 _RING = "link load of a ring over all nodes (1 = one flow)"
 _DEVICE_RING = "link load of a ring over all devices (1 = one flow)"
+_LINK = 60e-6, 1e3  # least CPU time [s] and memory [B] to draw one
 
 
 class NoNetwork(RehearsalError):  # noqa: N818 - says what holds
@@ -74,6 +76,7 @@ def check_network(plan: Plan | CollectivePlan) -> None:
 
     Raises:
         NoNetwork: with what to write instead.
+        TooExpensive: it has too many links to draw.
     """
     network = plan.cluster.network
     if plan.cluster.nodes == 1:
@@ -88,6 +91,10 @@ def check_network(plan: Plan | CollectivePlan) -> None:
             'topology = "switch" models no individual links to plot; '
             "try --set cluster.network.topology=star"
         )
+    count = build_wiring(plan.cluster, seed=0).network.num_links
+    cause = f"the plot would draw {count:,} links"
+    time, memory = (count * each for each in _LINK)
+    check_limits([Effort(time, "cluster.nodes", cause, "plot fewer nodes", memory)])
 
 
 def _is_step(plan: Plan | CollectivePlan) -> bool:

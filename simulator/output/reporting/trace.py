@@ -18,12 +18,24 @@ from typing import Any
 
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.primitives.workload import Body
+from rehearsal.simulator.process.limits import Effort, check_limits
 from rehearsal.simulator.process.writing import whole_file
 from rehearsal.topologies.units import number_in
 
+_EVENT = 10e-6, 1.2e3  # least CPU time [s] and memory [B] of each
+
 
 def trace_events(result: Prediction) -> list[dict[str, Any]]:
-    """Events, in the order of the timeline's spans."""
+    """Events, in the order of the timeline's spans.
+
+    Raises:
+        TooExpensive: the step has too many ops.
+    """
+    count = len(result.job.workload.ops)
+    cause = f"the trace would have {count:,} events"
+    remedy = "trace a step with fewer micro-batches"
+    time, memory = (count * each for each in _EVENT)
+    check_limits([Effort(time, "batch.global", cause, remedy, memory)])
     events: list[dict[str, Any]] = []
     streams = sorted({span.stream for span in result.timeline.spans})
     for rank, role in enumerate(result.timeline.roles):

@@ -44,7 +44,7 @@ def layer_faults(
         batch: of the plan, if that is valid.
         data: d, replicas, if they come out even [1].
     """
-    names = [*dict.fromkeys(layer.name for layer in model.layers if parallelism.layers)]
+    names = [*dict.fromkeys(layer.name for layer in model.counts if parallelism.layers)]
     for index, rule in enumerate(parallelism.layers):
         yield from _rule_faults(rule, f"{_KEY}[{index}]", names, model.name)
     uncounted = list(number_faults(parallelism, model))

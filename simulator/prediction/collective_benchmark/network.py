@@ -35,6 +35,7 @@ from rehearsal.simulator.prediction.collective_benchmark.parts import (
 )
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.contention import simulate_row
+from rehearsal.simulator.prediction.effort import check_routing_effort
 from rehearsal.simulator.prediction.results.links import (
     approximation,
     busiest_of,
@@ -107,6 +108,7 @@ def run(
     Raises:
         Infeasible: failed links cut the ranks apart, or switches cannot add.
     """
+    check_routing_effort(plan.cluster)
     builder = _builder(plan, profile, seed)
     carried = np.zeros(len(builder.router.bandwidth))
     if plan.num_ranks == 1:

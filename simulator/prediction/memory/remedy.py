@@ -100,7 +100,7 @@ def _wider(plan: Plan) -> Iterator[dict[str, Any]]:
     """Splits over more devices, the least first."""
     mesh = plan.parallelism
     axes = {"tensor": mesh.tensor, "pipeline": mesh.pipeline, "context": mesh.context}
-    layers = plan.build_model().layers
+    layers = plan.build_model().counts
     if any(isinstance(op, ExpertLinear) for layer in layers for op in layer.operators):
         axes["expert"] = mesh.expert
     for factor in (2, 4, 8):

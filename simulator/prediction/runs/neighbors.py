@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from random import Random
 
 from rehearsal.simulator.planning.tables.value_types import Exchange, Neighbors
@@ -130,15 +131,8 @@ def spectral_gap(graph: Graph) -> Ratio:
     >>> round(spectral_gap(neighbors_of("complete", 8)), 9)
     1.0
     """
-    import numpy as np  # noqa: PLC0415 - predictions of steps do not need it
+    from rehearsal.simulator.prediction.runs.mixing import second_eigenvalue  # noqa: PLC0415 - NumPy
 
-    count = len(graph)
-    if count == 1:
+    if len(graph) == 1:
         return 1.0
-    weights = np.zeros((count, count))
-    for worker, neighbors in enumerate(graph):
-        for other in neighbors:
-            weights[worker, other] = mean_weight(graph, worker, other)
-    weights += np.diag(1 - weights.sum(axis=1))
-    sizes = np.sort(np.abs(np.linalg.eigvals(weights)))
-    return float(1 - sizes[-2])
+    return 1 - second_eigenvalue(graph, partial(mean_weight, graph))

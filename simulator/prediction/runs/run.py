@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
+from time import process_time
 from typing import Any
 
 import simpy
@@ -12,13 +13,19 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.runs.history import Happening, What
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Pace, Worker, after
-from rehearsal.topologies.units import Ratio, Seconds
+from rehearsal.simulator.process.limits import Effort, check_limits, cpu_time_limit
+from rehearsal.topologies.units import Ratio, Seconds, format_duration
 
 Process = Generator[simpy.Event, Any, None]
 _WARM_UP = 2  # periods of a worker before its rate is taken
 _NOISY = 20_000  # steps of all workers, at least, where their times are random
 _LAPS = 3  # periods after that, on average over workers, at least
 _STEPS = 2000  # of all workers in these periods, at least
+_SLICE = 64  # events between two looks at the CPU time
+_PROBE = 1 / 60  # of the CPU time limit, between two projections
+_MARGIN = 2  # times the limit; the pace of a run is not quite even
+_SETTLED = 100  # events per worker, after which their common start no longer counts
+_PERIOD_KEYS = ("n_push", "n_fetch", "bound", "period", "portions")
 
 
 class Run:
@@ -45,6 +52,7 @@ class Run:
             Worker(self.clock, number, setting.times(number), _WARM_UP * period)
             for number in range(setting.workers.count)
         ]
+        self._period = period
         self._unknown = len(self.workers)
         steps = _NOISY if setting.is_random else _STEPS
         if in_step and not setting.is_random:
@@ -92,7 +100,63 @@ class Run:
         spread = self.setting.step_time / len(self.workers) if is_spread else 0.0
         for worker in self.workers:
             self.clock.process(_later(self.clock, worker.number * spread, work(worker)))
-        self.clock.run(until=self._over)
+        self._run_within_limit()
+
+    def _run_within_limit(self) -> None:
+        """Run to the end, unless the pace so far shows that this takes far too long.
+
+        How many events a run needs depends on how its workers hold each other up, which
+        is not known in advance.
+
+        Raises:
+            TooExpensive: the projected CPU time is well beyond the limit.
+        """
+        limit, began, events = cpu_time_limit(), process_time(), 0
+        due, step, over = limit * _PROBE, self.clock.step, self._over
+        while over.callbacks is not None:
+            step()
+            events += 1
+            if events % _SLICE or (spent := process_time() - began) < due:
+                continue
+            due = spent + limit * _PROBE
+            efforts = self._projections(spent, events)
+            check_limits(each for each in efforts if each.time > _MARGIN * limit)
+
+    def _projections(self, spent: Seconds, events: int) -> Iterator[Effort]:
+        """CPU time of the whole run, from the least that is left to do."""
+        keys, history = self.setting.keys, self.setting.history
+        count, done = len(self.workers), sum(each.steps for each in self.workers)
+        needed = _WARM_UP * self._period * count
+        if history is not None and not self._cycle:  # else it may be extrapolated
+            needed = history.steps
+        if _LAPS * count < done < needed:
+            names = [name for name in _PERIOD_KEYS if name in keys.spec.keys]
+            name = max(names, key=lambda name: getattr(keys, name) or 0, default=None)
+            yield Effort(
+                spent * needed / done,
+                f"synchronization.{name or 'scheme'}",
+                f"{needed:,} steps of {count:,} workers must be simulated",
+                "use fewer workers, or fewer steps until their exchanges repeat",
+            )
+        elif (
+            keys.spec.never_waits(keys)
+            and events > _SETTLED * count
+            and done
+            and self.clock.now
+        ):
+            begun = (each.current for each in self.workers if each.steps)
+            ends, times = zip(*begun, strict=True)
+            steps = needed if history else max(needed, self._laps)
+            # Workers that have not begun may be the fastest.
+            least = min(times) if len(times) == count else self.setting.step_time
+            end = max(least * steps / count, 0.0 if history else max(ends))
+            yield Effort(
+                spent * end / self.clock.now,
+                "synchronization.scheme",
+                "workers exchange parameters very often during the slowest one's step"
+                f" of {format_duration(max(times))}",
+                "shorten that step with a smaller batch or milder stragglers",
+            )
 
     def note(
         self, what: What, worker: int, *, steps: int | None = None, other: int = 0

@@ -15,6 +15,8 @@ from rehearsal.simulator.planning.tables.cluster import PauseSection
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import Ratio, Seconds
 
+_MANY_PAUSES = 100  # in a step, beyond which their Poisson count is drawn as a normal
+
 
 def own_time(step: Prediction) -> Seconds:
     """Part of a step that is not messages [s].
@@ -69,6 +71,9 @@ def _random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
         ]
         if pauses:
             for node, time in enumerate(times):
+                if (mean := time / pauses.every) > _MANY_PAUSES:
+                    times[node] += round(rng.gauss(mean, sqrt(mean))) * pauses.lasts
+                    continue
                 while wait[node] < time:
                     wait[node] += rng.expovariate(1 / pauses.every)
                     times[node] += pauses.lasts

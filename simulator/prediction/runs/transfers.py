@@ -77,9 +77,8 @@ def served_time(
         rates: at which each worker does so [B/s].
     """
     keys, nodes = setting.keys, setting.outer.num_nodes
-    hosts = set(
-        server_nodes(keys.servers or nodes, nodes, is_dedicated=keys.dedicated_servers)
-    )
+    colocated = 0 if keys.dedicated_servers else keys.servers or nodes
+    hosts = set(server_nodes(colocated, nodes))
     kinds: dict[int, list[int]] = defaultdict(list)
     for number in range(len(rates)):
         first = number * setting.span // setting.per_node

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, repeat
 from math import ceil, fsum
 from typing import NamedTuple
 
@@ -88,13 +88,24 @@ class Worker:
 
     def compute(self, steps: int = 1) -> simpy.Event:
         """Some steps of its own: an event at their end."""
-        times = self._times
-        time = next(times) if steps == 1 else fsum(islice(times, steps))
+        time = next(self._times) if steps == 1 else self._time_of(steps)
         self.steps += steps
         self._computing += time
         self._until = self._clock.now + time
         self._each = time / steps
         return self._clock.timeout(time)
+
+    def _time_of(self, steps: int) -> Seconds:
+        """Time of its next steps [s]."""
+        if isinstance(self._times, repeat):
+            time: Seconds = next(self._times)
+            return steps * time
+        return fsum(islice(self._times, steps))
+
+    @property
+    def current(self) -> tuple[Seconds, Seconds]:
+        """When the steps of the last `compute` end, and the time of each [s]."""
+        return self._until, self._each
 
     def give_up(self) -> None:
         """Note that it stops before the end of its last step, whose work is lost."""
@@ -116,8 +127,9 @@ class Worker:
         begun = ceil(moment)
         time = (min(moment, self.steps) - self._moment) * self._latest
         if begun > self.steps:
-            *whole, self._latest = islice(self._times, begun - self.steps)
-            time += fsum(whole) + (1 - (begun - moment)) * self._latest
+            whole = self._time_of(begun - self.steps - 1)
+            self._latest = next(self._times)
+            time += whole + (1 - (begun - moment)) * self._latest
         self.steps, self._moment = begun, moment
         self._computing += time
         return self._clock.timeout(time)

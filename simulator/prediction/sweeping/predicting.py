@@ -13,6 +13,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.file_references import fingerprinted, has_files
 from rehearsal.simulator.planning.text.overrides import overridden, overrides_from
 from rehearsal.simulator.prediction.defaults import with_micro_batches
+from rehearsal.simulator.prediction.effort import check_effort
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.kept import Kept
@@ -79,7 +80,9 @@ class Predictions:
         results = self._cores.each(answered, asked, is_open=is_open)
         for place, point in results:
             index = unknown[place]
-            self._kept.put(names[index], _plain(point))
+            # A valid plan is refused only under this process's limits, which may rise.
+            if point.status != "invalid" or point.plan is None:
+                self._kept.put(names[index], _plain(point))
             yield index, point
 
 
@@ -164,11 +167,14 @@ def predicted(
     reason = ""
     try:
         changed = plan.replace(changes) if changes else plan
+        check_effort(changed)  # choosing defaults is slow on such a plan, too
         changed = with_micro_batches(changed)
         measures = measured(changed, method)
         status: PointStatus = "completed" if measures.fits else "out_of_memory"
     except PlanError as error:
         status, reason = "invalid", " | ".join(_said(f) for f in error.faults)
+    except MemoryError:
+        status, reason = "invalid", "its simulation needs more RAM than is available"
     except DeadlockError as error:
         status, reason = "deadlock", str(error)
     except RehearsalError as error:

@@ -9,6 +9,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.predict import predict
 from rehearsal.simulator.prediction.results.spread import figures
 from rehearsal.simulator.prediction.sweeping.cores import Cores
+from rehearsal.simulator.process.progress import Progress
 
 _Task = tuple[Plan, int, Mapping[str, Any]]
 
@@ -24,8 +25,11 @@ def replicas(
         options: further ones of `simulate`.
     """
     tasks: list[_Task] = [(plan, seed, options) for seed in seeds]
-    with Cores() as cores:
-        found = dict(cores.each(_predicted, tasks))
+    found = {}
+    with Cores() as cores, Progress("trials", len(tasks)) as progress:
+        for index, result in cores.each(_predicted, tasks):
+            found[index] = result
+            progress.show(len(found))
     return [found[index] for index in range(len(seeds))]
 
 

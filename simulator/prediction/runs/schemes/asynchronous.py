@@ -55,14 +55,15 @@ class Asynchronous(Served):
         return steps // self._n_fetch, steps // self._n_push
 
     def _work(self, run: Run, servers: Servers, worker: Worker) -> Process:
-        read = 0
+        read, push, fetch = 0, self._n_push, self._n_fetch
         while True:
-            if worker.steps % self._n_fetch == 0:
+            if worker.steps % fetch == 0:
                 run.lap(worker)
                 run.note("pull", worker.number)
                 read = yield from servers.pull(worker)
-            yield worker.compute()
-            if worker.steps % self._n_push == 0:
+            done = worker.steps
+            yield worker.compute(min(push - done % push, fetch - done % fetch))
+            if worker.steps % push == 0:
                 applied = yield from servers.push(worker)
                 run.note("add", worker.number)
                 worker.applied(applied - read)
