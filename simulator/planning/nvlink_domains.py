@@ -49,7 +49,7 @@ def host_level_key(cluster: ClusterSection) -> str | None:
         "cluster.node": cluster.node is not None,
         # A node of one GPU has no NVLink port in the graph.
         "cluster.network.topology": cluster.has_graph and cluster.devices_per_node == 1,
-        "cluster.background": bool(cluster.background),
+        "cluster.background": any(other.plan for other in cluster.background),
     }
     return next((key for key, is_set in keys.items() if is_set), None)
 

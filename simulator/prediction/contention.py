@@ -32,6 +32,7 @@ from rehearsal.simulator.prediction.step.job import Job, job_graph, prepare
 from rehearsal.simulator.process.limits import Effort, check_limits
 from rehearsal.topologies.graphs import CutError
 from rehearsal.topologies.machine import Machine
+from rehearsal.topologies.racks import Racks
 from rehearsal.topologies.units import Seconds
 
 # Least CPU time of each; see `effort.py`.
@@ -183,6 +184,8 @@ def _source(section: BackgroundSection, router: Router, per_node: int) -> Source
     assert section.from_ is not None
     assert section.to is not None
     ends = (section.from_, section.to)
+    if isinstance(router, Racks):  # flows name nodes, and take the network between them
+        router, per_node = router.graph, router.per_node
     if isinstance(router, Machine):
         router = router.wiring  # between the nodes; its links come first
     elif per_node > 1:

@@ -103,14 +103,26 @@ def test_only_traffic_between_domains_reaches_the_network(graph):
     assert len(apart) > 4
 
 
-def test_stragglers_on_a_graph_keep_the_domains_and_cross_traffic_does_not():
+def test_stragglers_on_a_graph_keep_the_domains_and_another_job_does_not(tmp_path):
     ring = {"nodes": 8, "expert": 8, "cluster__network": NICS | {"topology": "ring"}}
     stragglers = [{"nodes": [7], "slowdown": 1.1}]
     slow = simulate(plan(MOE, **ring, cluster__stragglers=stragglers)).to_json()
     assert 1 < slow["step_time_s"] / step(MOE, **ring) < 1.11
-    others = [{"from": 0, "to": 1, "rate": "1 GB/s"}]
-    (warning,) = default_warnings(plan(MOE, **ring, cluster__background=others))
+    other = tmp_path / "other.toml"
+    other.write_text(plan(MOE, **ring).dump())
+    others = [{"plan": str(other), "first_node": 8}]
+    shared = ring | {"cluster__network": NICS | {"topology": "fat-tree", "k": 4}}
+    (warning,) = default_warnings(plan(MOE, **shared, cluster__background=others))
     assert "NVLink between nodes is not modelled" in warning
+
+
+@pytest.mark.parametrize("graph", GRAPHS, ids=lambda graph: graph["topology"])
+def test_cross_traffic_keeps_the_domains(graph):
+    racks = plan(MOE, cluster__network=NICS | graph)
+    flows = [{"from": 1, "to": 30, "rate": "1600 Gbit/s"}]
+    crossed = racks.replace({"cluster.background": flows})
+    assert not default_warnings(crossed)
+    assert 1 < simulate(crossed).step_time_s / simulate(racks).step_time_s < 1.2
 
 
 @pytest.mark.parametrize(
