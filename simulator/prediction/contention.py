@@ -185,7 +185,7 @@ def _source(section: BackgroundSection, router: Router, per_node: int) -> Source
     assert section.to is not None
     ends = (section.from_, section.to)
     if isinstance(router, Racks):  # flows name nodes, and take the network between them
-        router, per_node = router.graph, router.per_node
+        per_node, router = router.per_node, router.graph
     if isinstance(router, Machine):
         router = router.wiring  # between the nodes; its links come first
     elif per_node > 1:
