@@ -13,7 +13,7 @@ from rehearsal.topologies.graphs.paths import Distances, Moves
 
 Step = tuple[Integers, Integers, Floats]
 MAX_MOVES = 1_048_576  # that are looked at together, to bound memory
-_MOST_PATHS = 1 << 20  # behind a NIC that count, so that their sums cannot overflow
+_MOST_PATHS = 1_048_576  # behind a NIC that count, so that their sums cannot overflow
 
 
 class Choice(NamedTuple):
