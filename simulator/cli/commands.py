@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 
 import click
@@ -21,6 +22,9 @@ from rehearsal.simulator.cli.scale import scale
 from rehearsal.simulator.cli.score import score
 from rehearsal.simulator.cli.search import search
 from rehearsal.simulator.version import VERSION
+
+# BLAS threads only spin in these commands. Those that run PyTorch keep their threads.
+_SMALL_MATRICES = frozenset({"predict", "scale", "search", "compare", "learn"})
 
 
 @click.group(
@@ -55,6 +59,8 @@ def cli(context: click.Context) -> None:
     """
     from rehearsal.simulator.process.progress import Heartbeat  # noqa: PLC0415
 
+    if context.invoked_subcommand in _SMALL_MATRICES:
+        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # read when NumPy loads
     context.with_resource(Heartbeat(f"simulate {context.invoked_subcommand}"))
 
 

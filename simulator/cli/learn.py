@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -123,8 +122,6 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     Simulated workers compute real gradients of the task, at the step and communication
     times predicted for each plan. The result is loss against simulated time.
     """
-    # BLAS threads would only spin on such tiny matrices. NumPy reads this on import.
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     values = ranges(over)
     loaded = [
         plan
