@@ -35,6 +35,7 @@ _SAME_WITHOUT = "the prediction is the same without it"
 
 _MOST_TRIALS = 64  # keys of one plan that are left out in turn
 _MOST_PASSES = 4096  # stages x micro-batches in flight
+_PER_PAIRED_LAYER = 3  # passes that cost as much
 _MOST_LAYERS = 1000
 _MOST_DEVICES = 32  # where links or workers are simulated one by one
 _MOST_STEPS = 64  # of a worker between two exchanges
@@ -231,13 +232,11 @@ def _is_quick(plan: Plan) -> bool:
 
     Sizes decide, not a clock, so that a plan always gets the same notes.
     """
-    if plan.build_model().num_blocks > _MOST_LAYERS:
-        return False
-    stages = plan.parallelism.num_stages
-    if (
-        stages * min(plan.num_microbatches, 4 * plan.parallelism.pipeline)
-        > _MOST_PASSES
-    ):
+    mesh, blocks = plan.parallelism, plan.build_model().num_blocks
+    # Paired passes are simulated layer by layer.
+    parts = _PER_PAIRED_LAYER * blocks if mesh.passes_overlap else mesh.num_stages
+    in_flight = min(plan.num_microbatches, 4 * mesh.pipeline)
+    if blocks > _MOST_LAYERS or parts * in_flight > _MOST_PASSES:
         return False
     if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
         return True

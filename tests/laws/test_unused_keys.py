@@ -238,3 +238,17 @@ if __name__ == "__main__":
         for each_key in TRAINING_KEYS:
             if wrong := violation(each_job, each_key, random.Random(each_key)):
                 sys.stdout.write(f"{wrong}\n")
+
+
+def test_a_deep_pipeline_of_paired_passes_is_not_predicted_again(monkeypatch):
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "deepseek-v3"},
+            "batch": {"global": 1024, "micro": 1},
+            "parallelism": {"pipeline": 16, "expert": 8, "schedule": "dualpipe"}
+            | {"balance": "time", "context_balanced": False},
+            "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8},
+        }
+    )
+    monkeypatch.delattr("rehearsal.simulator.prediction.unused_keys.predict")
+    assert list(unused_keys(plan)) == ["parallelism.context_balanced"]

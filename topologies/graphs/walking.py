@@ -13,7 +13,7 @@ from rehearsal.topologies.graphs.paths import Distances, Moves
 
 Step = tuple[Integers, Integers, Floats]
 MAX_MOVES = 1_048_576  # that are looked at together, to bound memory
-_MOST_PATHS = 1_048_576  # behind a NIC that count, so that their sums cannot overflow
+MAX_PATHS = 1_048_576  # behind a NIC that count, so that their sums cannot overflow
 
 
 class Choice(NamedTuple):
@@ -118,7 +118,7 @@ def hashed(
         paths: behind it [1].
         salt: see `hashed_index`.
     """
-    weight = np.where(is_nic, np.minimum(paths, _MOST_PATHS), 1).astype(np.int64)
+    weight = np.where(is_nic, np.minimum(paths, MAX_PATHS), 1).astype(np.int64)
     totals = np.bincount(of, weight).astype(np.int64)
     drawn = np.cumsum(totals) - totals + hashed_index(totals, salt)
     return np.searchsorted(np.cumsum(weight), drawn, side="right")
