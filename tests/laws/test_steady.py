@@ -83,13 +83,13 @@ def test_no_more_rounds_are_run_for_a_longer_step(name, monkeypatch):
 @pytest.mark.parametrize("zero", [0, 2, 3])
 @pytest.mark.parametrize("name", REPEATED)
 def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
-    """Only the fullest rank is checked with another round, which relies on this."""
+    """Only the fullest rank is checked with a round less, which relies on this."""
     chunks = {"chunks": 2} if name == "interleaved" else {}
     long = plan(pipeline=4, data=2, schedule=name, microbatches=40, layers=8, **chunks)
     whole = arrange(long.replace({"parallelism.zero": zero}))
-    less, _, _ = next(steady.short_steps(whole))
+    _, short, _ = next(steady.short_steps(whole))
     for rank in range(4):
-        assert peak(less, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
+        assert peak(short, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
 
 
 @pytest.mark.parametrize("microbatches", [2, 40])
@@ -99,10 +99,10 @@ def test_a_result_that_was_read_can_be_pickled(microbatches):
     assert pickle.loads(pickle.dumps(result)).to_json() == before
 
 
-def test_four_of_six_interleaved_rounds_say_all():
+def test_three_of_six_interleaved_rounds_say_all():
     six = plan(pipeline=4, schedule="interleaved", microbatches=24, layers=16, chunks=4)
     few = simulate(six)
-    assert few.rounds.rest == 3  # beyond the three of the shorter of two steps
+    assert few.rounds.rest == 4  # beyond the two of the shorter of two steps
     whole = simulate_job(prepare(six), "event", 0)
     assert few.step_time_s == pytest.approx(whole.step_time_s, rel=ROUNDING)
     assert few.memory_peak_bytes == whole.memory_peak_bytes

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from itertools import islice
 from math import inf
 from typing import NamedTuple
 
@@ -62,6 +63,7 @@ from rehearsal.topologies.units import Bytes, Count, Ratio
 
 __all__ = ["Memory", "Peak", "least", "memory", "peak", "step_peak"]
 
+_TRIES = 2  # short steps; a peak that still moves is at the end of the step
 _WORDS: Mapping[Kind, str] = {
     "F": "forward pass",
     "B": "backward pass",
@@ -101,16 +103,15 @@ def step_peak(
 ) -> Peak:
     """The same for a plan in no order yet.
 
-    The short step fills the pipeline. If another round of micro-batches changes
+    The short step fills the pipeline. If its last round of micro-batches changed
     nothing on the fullest rank, no further one does; and if few need more than the
     limit, so do all.
     """
     base = _with_rows(base, ())
-    for less, one_more, _ in short_steps(base):
-        few = peak(less, limit, ranks)
-        if few.parts.total > limit or few == peak(one_more, limit, (few.rank,)):
+    for less, short, _ in islice(short_steps(base), _TRIES):
+        few = peak(short, limit, ranks)
+        if few.parts.total > limit or few == peak(less, limit, (few.rank,)):
             return few
-        break
     return peak(in_order(base), limit, ranks)
 
 

@@ -6,11 +6,13 @@ period T later. A short step is simulated, and two moments are read from it:
 * D, when the first op becomes ready that differs from those of a longer step;
 * S, from when on every op of every stream starts and ends T later in the next round.
 
-If D is at least 2 T after S, the state at D equals the state at D - T, so each further
-round adds exactly T. A stream whose backlog grows or shrinks has a period of its own
-and never passes this test. Then a longer step is tried, and finally the whole one. The
-result equals that of the whole step up to rounding. For a very long step on one rank,
-`backlog.py` also covers a backlog that grows.
+If S precedes D - T, and also the start of all ops that are running then, the state at D
+equals the state at D - T, so each further round adds exactly T.
+
+A stream whose backlog grows or shrinks has a period of its own and never passes this
+test. Then a longer step is tried, and finally the whole one. The result equals that of
+the whole step up to rounding. For a very long step on one rank, `backlog.py` also
+covers a backlog that grows.
 """
 
 from __future__ import annotations
@@ -18,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from math import ceil, inf
-from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -166,6 +167,8 @@ def _numbers_of(
     worth = _WORTH_ON_A_GRAPH if cluster.has_graph else _WORTH
     most = worth * (microbatches // size)
     unlike, more = (ceil(each / size) for each in _UNLIKE)
+    if not cluster.has_graph:  # shared links take longer to settle
+        unlike = _UNLIKE[0] // size
     while (few := ceil(under_way / size) + unlike) + 1 < most:
         yield few, size
         unlike = max(4 * unlike, more)
@@ -242,16 +245,20 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
     time = window[1] - window[0]
     # A longer step runs the ops of its next round where this one begins to drain.
     drain = min(drain, time + min(_first_ready(run, each, each.last) for each in ranks))
-    windows = []
+    windows, since = [], drain
     for each in ranks:
         window = _last_round(run, each, drain + rounding)
-        if (
-            window is None
-            or not _is_periodic(run, each, time, drain, rounding)
-            or not _is_host_steady(run, each, time, rounding)
-        ):
+        if window is None:
             return None
         windows.append(window)
+        since = min(since, window[1], _running_since(run, each, drain - rounding))
+    since = max(since - 2 * rounding, drain - time + rounding)
+    for each in ranks:
+        if not _is_periodic(run, each, time, (since, drain), rounding):
+            return None
+        place = _first_unfinished(run, each, drain - time + rounding)
+        if not _is_host_steady(run, each, place, time, rounding):
+            return None
     return _Period(time, tuple(windows))
 
 
@@ -309,10 +316,11 @@ def _backlog_period(run: Run, less: ScheduledPlan) -> _Period | None:
     others = replace(times, ready=list(times.ready), end=list(times.end))
     for index in stream:
         others.ready[index] = others.end[index] = -inf
+    compared = (drain - time + rounding, drain)
     is_proven = (
         all(is_message[index] for index in queue)
-        and _is_periodic(run._replace(times=others), rank, time, drain, rounding)
-        and _is_host_steady(run, rank, time, rounding)
+        and _is_periodic(run._replace(times=others), rank, time, compared, rounding)
+        and _is_host_steady(run, rank, rank.last - 1, time, rounding)
         and only_the_end_waits(graph, times, queue, rank.last, period - time)
     )
     return _Period(period, (window,), period - time) if is_proven else None
@@ -331,7 +339,8 @@ def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
         last += 1
     while first and bodies[first - 1] == bodies[first - 1 + length]:
         first -= 1
-    return _Repeats(program, length, first, last) if last - first >= length else None
+    is_repeated = 2 * (last - first) >= length
+    return _Repeats(program, length, first, last) if is_repeated else None
 
 
 def _first_ready(run: Run, rank: _Repeats, place: int) -> Seconds:
@@ -348,31 +357,45 @@ def _last_round(run: Run, rank: _Repeats, until: Seconds) -> Window | None:
     return None
 
 
+def _running_since(run: Run, rank: _Repeats, moment: Seconds) -> Seconds:
+    """When the first recurrence that has not ended at a moment became ready [s]."""
+    ready, end = run.times.ready, run.times.end
+    ops = rank.program[rank.first + rank.length : rank.last + rank.length]
+    return min([ready[index] for index in ops if end[index] > moment], default=inf)
+
+
+def _first_unfinished(run: Run, rank: _Repeats, moment: Seconds) -> int:
+    """Place of the first op that recurs and ends after a moment, else of the last."""
+    end, program = run.times.end, rank.program
+    places = range(rank.first, rank.last)
+    return next((place for place in places if end[program[place]] > moment), places[-1])
+
+
 def _is_periodic(
-    run: Run, rank: _Repeats, time: Seconds, drain: Seconds, rounding: Seconds
+    run: Run, rank: _Repeats, time: Seconds, compared: Window, rounding: Seconds
 ) -> bool:
-    """Whether all streams of a rank do the same in the two periods before the drain.
+    """Whether all streams of a rank do in a window what they did a period earlier.
 
     Args:
         run: of a short step.
         rank: its program.
         time: the period [s].
-        drain: until when the short step equals a longer one [s].
+        compared: no longer than that, and over before the step begins to drain.
         rounding: differences that do not count [s].
     """
     ready, end = run.times.ready, run.times.end
-    begin, middle = drain - 2 * time + rounding, drain - time - rounding
-    program, first = rank.program, rank.first
-    of_ops = itemgetter(*program[: rank.last + rank.length])
-    ends, second = of_ops(end), first + rank.length
+    begin, middle = compared[0] - time, compared[1] - time - rounding
+    program, first, second = rank.program, rank.first, rank.first + rank.length
     if (
-        max(ends[:first], default=-inf) > begin
-        or max(ends[first:second]) > begin + time
+        max(map(end.__getitem__, program[:first]), default=-inf) > begin
+        or max(map(end.__getitem__, program[first:second])) > begin + time
     ):
         return False
-    for moments in (of_ops(ready), ends):
-        for early, next_round in zip(moments[first:], moments[second:], strict=False):
-            late = next_round - time
+    for one, other in zip(program[first : rank.last], program[second:], strict=False):
+        if end[one] <= begin and end[other] - time <= begin:
+            continue
+        for moments in (ready, end):
+            early, late = moments[one], moments[other] - time
             # With a backlog the two can lie on either side of the period.
             if (
                 (early < middle or late < middle)
@@ -383,18 +406,20 @@ def _is_periodic(
     return True
 
 
-def _is_host_steady(run: Run, rank: _Repeats, time: Seconds, rounding: Seconds) -> bool:
+def _is_host_steady(
+    run: Run, rank: _Repeats, place: int, time: Seconds, rounding: Seconds
+) -> bool:
     """Whether a host has the period of its device, or is too far ahead to matter.
 
-    A host that gains on its device in every round may still delay the end of a short
-    step, but not that of a long one.
+    A host that gains on its device in every round may still delay ops of a short step,
+    from `place` of its program on, but not their recurrences in a long one.
     """
-    graph, times, last = run.graph, run.times, rank.last - 1
-    issue = _host_free(run, rank.program, last)
-    gain = time - (_host_free(run, rank.program, last + rank.length) - issue)
+    graph, times = run.graph, run.times
+    issue = _host_free(run, rank.program, place)
+    gain = time - (_host_free(run, rank.program, place + rank.length) - issue)
     if gain <= rounding:
         return gain >= -rounding
-    for index in rank.program[last:]:
+    for index in rank.program[place:]:
         lead = max(graph.host[index], graph.issued[index] - graph.busy[index])
         if issue + lead > times.ready[index]:
             return False
