@@ -152,7 +152,7 @@ def test_the_attention_kernel_matters_where_the_gpu_has_it():
 def test_collectives_never_beat_the_link_and_grow_with_size(name, pattern):
     sizes = 2.0 ** np.arange(10, 34)
     for ranks in (2, 8):
-        times = collective_time(name, pattern, sizes, ranks)
+        times = [collective_time(name, pattern, size, ranks) for size in sizes]
         assert all(np.diff(times) > 0)
         sent = sizes * (ranks - 1) / ranks
         assert all(times > sent / link(device(name).fabric).bandwidth)

@@ -82,11 +82,11 @@ def _times(
     times = np.empty(len(rows))
     kinds = [(row["pattern"], row["ranks"]) for row in rows]
     for (pattern, ranks), own in grouped(rows, "pattern", "ranks").items():
-        message = Message("", pattern, "data", column(own, "bytes"))  # type: ignore[arg-type]  # a pattern
         pricer = _pricer(name, profile, int(ranks), algorithm)
-        times[[kind == (pattern, ranks) for kind in kinds]] = pricer.message_time(
-            message
-        )
+        times[[kind == (pattern, ranks) for kind in kinds]] = [
+            pricer.message_time(Message("", pattern, "data", size))  # type: ignore[arg-type]  # a pattern
+            for size in column(own, "bytes").tolist()
+        ]
     return times
 
 
