@@ -13,6 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from rehearsal.models.record import record
+
 WorkKind = Literal[
     "matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"
 ]
@@ -48,7 +50,7 @@ class Casts:
     is_saved: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class ExpertShare:
     """How devices divide the experts of a layer, and what they send to them.
 
@@ -71,7 +73,7 @@ class ExpertShare:
     nodes: float = 0
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Share:
     """One device's share of a layer.
 
@@ -172,7 +174,7 @@ class Attended:
     is_backward: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Work:
     """One kernel on one device.
 

@@ -56,7 +56,7 @@ class _Step:
     """
 
     stages: tuple[LoweredStage, ...]
-    rows: Schedule
+    rows: Schedule = field(hash=False)  # long, and few go with the same stages
     plan: Plan = field(compare=False)
 
 
@@ -67,10 +67,13 @@ def known_stages(
 
     Which ranks share a node is no work.
     """
+    mesh = plan.parallelism
     tables = (
         plan.model,
         plan.batch,
-        plan.parallelism.model_copy(update={"order": ORDERS[0]}),
+        mesh
+        if mesh.order == ORDERS[0]
+        else mesh.model_copy(update={"order": ORDERS[0]}),
         plan.training,
         plan.synchronization,
         plan.stage_times,

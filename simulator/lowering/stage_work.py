@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from rehearsal.models.model import Layer, Model
+from rehearsal.models.record import record
 from rehearsal.models.work import Casts, ExpertShare, Share
 from rehearsal.simulator.lowering.formats import (
     cast_reads,
@@ -46,7 +47,7 @@ from rehearsal.simulator.primitives.workload import Body, HostTask, Item, Repeat
 from rehearsal.topologies.units import Bytes, Count
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class LoweredStage:
     """What one virtual stage does and holds on one device.
 
@@ -93,9 +94,8 @@ def lower_stages(
     placement = mesh.placement
     gradient = element_bytes(plan.training.gradient_precision)
     known = {layer: plan_passes(plan, layer, share) for layer in set(model.layers)}
-    held = {
-        layer: (layer_settings(mesh, layer).zero, _held(plan, layer)) for layer in known
-    }
+    has_copy = copies_tied_table(plan)
+    held = {layer: _held(plan, layer, has_copy=has_copy) for layer in known}
     portions = make_portions(plan, model)
     replicated = before_portions(model, portions)
     received = _received(plan, model) if mesh.num_stages > 1 else ()
@@ -141,7 +141,7 @@ def _moved(low: LoweredStage, stage: Stage, ranks: tuple[int, ...]) -> LoweredSt
     return LoweredStage(
         stage,
         ranks,
-        _named(stage, {kind: body.items for kind, body in low.bodies.items()}),
+        _named(stage, *[body.items for body in low.bodies.values()]),
         low.before_forward,
         low.before_backward,
         low.passes,
@@ -153,12 +153,11 @@ def _moved(low: LoweredStage, stage: Stage, ranks: tuple[int, ...]) -> LoweredSt
     )
 
 
-def _held(plan: Plan, layer: Layer) -> Held:
-    """A layer's parameters on one tensor rank [1]."""
-    mesh = plan.parallelism
-    degrees = mesh.tensor, layer_settings(mesh, layer).expert
-    has_copy = copies_tied_table(plan)
-    return Held(
+def _held(plan: Plan, layer: Layer, *, has_copy: bool) -> tuple[int, Held]:
+    """A layer's ZeRO stage, and its parameters on one tensor rank [1]."""
+    settings = layer_settings(plan.parallelism, layer)
+    degrees = plan.parallelism.tensor, settings.expert
+    return settings.zero, Held(
         layer_parameters(layer, *degrees, is_tied_copy=has_copy),
         expert_parameters(layer, *degrees),
     )
@@ -198,17 +197,18 @@ def _bodies(
     layers = (Repeat(p.backward_input, count) for p, count in behind)
     inputs: tuple[Item, ...] = (*before, *layers, *back)
     weights = tuple(Repeat(p.backward_weight, count) for p, count in behind)
-    return _named(stage, {"F": forward, "B": whole, "I": inputs, "W": weights})
+    return _named(stage, forward, whole, inputs, weights)
 
 
-def _named(stage: Stage, items: Mapping[Kind, tuple[Item, ...]]) -> dict[Kind, Body]:
-    """Bodies of a stage's passes, given their items."""
+def _named(stage: Stage, *items: tuple[Item, ...]) -> dict[Kind, Body]:
+    """Bodies of a stage's passes, given the items of F, B, I and W."""
+    forward, whole, inputs, weights = items
     where = f"of stage {stage.index}"
     return {
-        "F": Body(f"forward {where}", "forward", items["F"]),
-        "B": Body(f"backward {where}", "backward", items["B"]),
-        "I": Body(f"input gradients {where}", "backward", items["I"]),
-        "W": Body(f"weight gradients {where}", "backward", items["W"]),
+        "F": Body(f"forward {where}", "forward", forward),
+        "B": Body(f"backward {where}", "backward", whole),
+        "I": Body(f"input gradients {where}", "backward", inputs),
+        "W": Body(f"weight gradients {where}", "backward", weights),
     }
 
 
@@ -325,9 +325,14 @@ def plan_casts(plan: Plan, tensor: Count) -> Casts | None:
 
 def stages_of(stages: tuple[LoweredStage, ...], rank: int) -> tuple[LoweredStage, ...]:
     """Virtual stages of one pipeline rank."""
-    return tuple(lowered for lowered in stages if rank in lowered.ranks)
+    return tuple([lowered for lowered in stages if rank in lowered.ranks])
 
 
 def layers_of(stages: tuple[LoweredStage, ...]) -> tuple[tuple[Layer, ...], ...]:
     """Layers of each stage. Ranks with equal ones hold and update the same."""
-    return tuple(lowered.stage.layers for lowered in stages)
+    return tuple([lowered.stage.layers for lowered in stages])
+
+
+def distinct_layers(stages: tuple[LoweredStage, ...]) -> set[Layer]:
+    """Each layer of some stages once."""
+    return set().union(*layers_of(stages))

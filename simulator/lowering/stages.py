@@ -7,6 +7,7 @@ the head and MTP layers that are not counted to the last.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import groupby
 
 from rehearsal.models.mixture import ExpertLinear
@@ -40,6 +41,7 @@ class Stage:
         return [(layer, len(list(same))) for layer, same in groupby(self.layers)]
 
 
+@lru_cache(maxsize=64)
 def cut(
     model: Model, num_stages: int, sizes: tuple[int, ...] | None = None
 ) -> tuple[Stage, ...]:
@@ -95,6 +97,7 @@ def local_parameters(operator: Operator, tensor: float, expert: float = 1) -> fl
     return operator.parameters / tensor
 
 
+@lru_cache(maxsize=1024, typed=True)
 def layer_parameters(
     layer: Layer, tensor: float, expert: float = 1, *, is_tied_copy: bool
 ) -> float:

@@ -43,25 +43,36 @@ class LayerSettings(NamedTuple):
 
 def layer_settings(parallelism: ParallelismSection, layer: Layer) -> LayerSettings:
     """Settings of a layer: of the first table that has each, or else of all layers."""
-    tables = [
-        table
-        for place, table in enumerate(parallelism.layers)
-        if holds(table, place, layer)
-    ]
+    settings = LayerSettings(
+        parallelism.expert_ranks,
+        parallelism.context,
+        parallelism.context_method,
+        parallelism.zero,
+        parallelism.reshard,
+        parallelism.recompute,
+        None,
+    )
+    if parallelism.layers:
+        numbered = enumerate(parallelism.layers)
+        tables = [table for place, table in numbered if holds(table, place, layer)]
+        settings = _stated(tables, settings)
+    # A portion of samples goes back at once, while all that it needs is there.
+    if settings.neurons or (layer.recorded and not layer.recorded.can_recompute):
+        return settings._replace(recompute="none")
+    return settings
+
+
+def _stated(tables: list[LayerSection], usual: LayerSettings) -> LayerSettings:
+    """Settings with the values that some tables state."""
     split = next((table for table in tables if table.split is not None), None)
-    neurons = split if split is not None and split.split == "neurons" else None
-    recompute = _first(tables, "recompute", parallelism.recompute)
-    if layer.recorded and not layer.recorded.can_recompute:
-        recompute = "none"
     return LayerSettings(
-        expert=_first(tables, "expert", parallelism.expert_ranks),
-        context=_first(tables, "context", parallelism.context),
-        context_method=_first(tables, "context_method", parallelism.context_method),
-        zero=_first(tables, "zero", parallelism.zero),
-        reshard=_first(tables, "reshard", parallelism.reshard),
-        # A portion of samples goes back at once, while all that it needs is there.
-        recompute="none" if neurons else recompute,
-        neurons=neurons,
+        expert=_first(tables, "expert", usual.expert),
+        context=_first(tables, "context", usual.context),
+        context_method=_first(tables, "context_method", usual.context_method),
+        zero=_first(tables, "zero", usual.zero),
+        reshard=_first(tables, "reshard", usual.reshard),
+        recompute=_first(tables, "recompute", usual.recompute),
+        neurons=split if split is not None and split.split == "neurons" else None,
     )
 
 

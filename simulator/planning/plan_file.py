@@ -16,7 +16,7 @@ from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.text.dumping import without_empty
 from rehearsal.simulator.planning.text.file_references import (
     anchored,
-    has_files,
+    files_of,
     held_files,
 )
 from rehearsal.simulator.planning.text.hints import unknown_path
@@ -112,7 +112,8 @@ class PlanFile(SettledSection):
             plan = cls(**sections)
         except PlanError as error:
             raise PlanError(given_by(requests, error.faults)) from None
-        plan._files = held_files(plan.model_dump(exclude_unset=True))
+        if files := held_files(vars(plan)):
+            plan._files = files
         return plan
 
     def replace(self, overrides: Mapping[str, Any] | None = None, **named: Any) -> Self:
@@ -155,13 +156,13 @@ class PlanFile(SettledSection):
 
         Files are read again: what they say may have changed.
         """
-        changed = {key.partition(".")[0] for key in changes}
+        unchanged = self.model_fields_set - {key.partition(".")[0] for key in changes}
         tables = {
             name: table
             for name, table in getattr(self, "read_tables", {}).items()
-            if isinstance(table, Section)
-            and name in self.model_fields_set - changed
-            and not has_files({name: vars(table)})
+            if name in unchanged
+            and isinstance(table, Section)
+            and not files_of(name, table)
         }
         given = self.model_dump(
             by_alias=True, exclude=set(tables), exclude_unset=True, exclude_none=True

@@ -5,8 +5,6 @@ A ring leaves a node once, an all-to-all from every rank. Of what a rank sends,
 node's adapters with what all other devices of the node send, as all groups exchange at
 once.
 
-Degrees may be NumPy arrays, one entry per plan.
-
 Limits: libraries send the parts as messages of their own, under one protocol; sends
 inside a node and between nodes go on beside each other.
 """
@@ -16,10 +14,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_any_above_one,
     maximum,
     minimum,
-    where,
 )
 from rehearsal.simulator.pricing.link_fits import (
     link_fit,
@@ -53,7 +49,7 @@ def exchange_group(
     ring = group(axis, degrees, cluster, profile)
     span, per_node = degrees.placed(axis), cluster.devices_per_node
     count = span.ranks
-    if not is_any_above_one(count):
+    if count <= 1:
         return ring
     inside = _inside(span, degrees, per_node)
     leaves = (count - inside) / (count - 1)
@@ -63,20 +59,19 @@ def exchange_group(
     fits = link_fits(cluster.fabric, profile)
     fit = next((each for each in fits if "all-to-all" in each.algorithms), fits[0])
     if fit is not fits[0]:
-        start = where(leaves > 0, ring.start, fit.start)
+        start = ring.start if leaves > 0 else fit.start
         ring = replace(ring, start=start, hop=fit.hop)
     fabric = minimum(long_rate(fit, cluster.fabric), cluster.fabric.copy_rate)
-    sending = 1 + fit.own_part / maximum(count - 1, 1)
+    sending = 1 + fit.own_part / (count - 1)
     slowest = maximum(sending / fabric, leaves / own)
-    hop = where(leaves > 0, link_fit(network, profile).hop, ring.hop)
+    hop = link_fit(network, profile).hop if leaves > 0 else ring.hop
     return replace(ring, bandwidth=1 / slowest, hop=hop, lanes=(), nics=None)
 
 
 def _inside(span: Span, degrees: Degrees, per_node: int) -> Count:
     """Number of a group's ranks that share a node, in the group with fewest."""
     count, stride = span
-    is_one = maximum(
-        degrees.plane * degrees.pipeline <= per_node, per_node % (count * stride) == 0
-    )
+    if degrees.plane * degrees.pipeline <= per_node or per_node % (count * stride) == 0:
+        return count
     inside = ranks_per_node(span, per_node)
-    return where(is_one, count, where(inside < count, inside, 1))
+    return inside if inside < count else 1

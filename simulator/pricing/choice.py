@@ -4,15 +4,14 @@ A library predicts the time of each algorithm under each protocol and takes the 
 Under `auto` NVIDIA's GPUs run what NCCL's own model takes, and AMD's what RCCL's. What
 that takes is priced by the fits of our links; what these were not fitted for, by NCCL's
 estimate. MPI looks its algorithm up (`mpi.py`). Other devices run what is fastest by
-our fits. Formulas take arrays, one entry a plan; names are only for one plan.
+our fits. Their times may be NumPy arrays, one entry per profile of a fit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial, reduce
-from typing import Any
+from functools import lru_cache, reduce
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
 from rehearsal.simulator.cost_models.collectives.table import TABLE
@@ -20,7 +19,6 @@ from rehearsal.simulator.cost_models.formulas.elementwise import (
     is_number,
     maximum,
     minimum,
-    where,
 )
 from rehearsal.simulator.pricing.mpi import mpi_algorithm
 from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
@@ -42,7 +40,7 @@ from rehearsal.simulator.pricing.textbook import (
     Way,
     ways,
 )
-from rehearsal.topologies.units import Bytes, Count, Seconds
+from rehearsal.topologies.units import Bytes, Seconds
 
 _BY_SWITCHES = frozenset({"in-network", "nvls-tree"})
 _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
@@ -52,7 +50,7 @@ _RELAYED = ("ring", "tree")
 def choose(
     pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING
 ) -> Way:
-    """The way in which a collective of one plan is run.
+    """The way in which a collective is run.
 
     Args:
         pattern: what it does.
@@ -116,7 +114,7 @@ def algorithm_on_graph(
 def chosen_time(
     pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING
 ) -> Seconds:
-    """Time of `choose` for one plan, or for each of many.
+    """Time of `choose` under one profile, or under each of a fit.
 
     Args:
         pattern: what it does.
@@ -129,111 +127,57 @@ def chosen_time(
 
 
 def _taken(pattern: Pattern, size: Bytes, group: Group, allowed: Allowed) -> list[Way]:
-    """Ways that are allowed; under `auto` those that NCCL does not take last for ever.
+    """Ways that are allowed; under `auto` those of the algorithm that NCCL takes.
 
     A platform that offers nothing of NCCL's has another library.
     """
     if allowed.algorithm == AUTO and group.backend:
-        return _by_rules(pattern, size, group, allowed)
+        ranks, nodes = group.num_ranks, group.num_nodes
+        name = mpi_algorithm(group.backend, pattern, size, ranks, nodes) or AUTO
+        return list(ways(pattern, size, group, allowed._replace(algorithm=name)))
     expected = _expected(pattern, size, group)
     if allowed.algorithm != AUTO:
         own = expected.get(allowed.algorithm, ())
         return _priced(pattern, size, group, allowed, own)
     offered = allowed.offered or tuple(expected)
     least_times = {
-        name: _least(pattern, name, size, group, own)
-        for name, own in expected.items()
+        name: _least(pattern, name, size, group)
+        for name in expected
         if (pattern, name) in TABLE and name in offered
     }
-    possible: list[tuple[Seconds, Way]] = []
-    for names in _by_time(least_times):
-        if any(way.time < NEVER for _, way in possible):
+    found: list[Way] = []
+    for least in sorted(set(least_times.values())):
+        for name, time in least_times.items():
+            if time == least:
+                named = allowed._replace(algorithm=name)
+                found += _priced(pattern, size, group, named, expected[name])
+        if any(not is_number(way.time) or way.time < NEVER for way in found):
             break  # what would take longer is not run
-        for name in names:
-            named = allowed._replace(algorithm=name)
-            found = _priced(pattern, size, group, named, expected[name])
-            possible += [(least_times[name], way) for way in found]
-    if not possible:
-        return list(ways(pattern, size, group, allowed))
-    times = [where(way.time < NEVER, time, NEVER) for time, way in possible]
-    least = reduce(minimum, times)
-    return [
-        way._replace(time=where(time == least, way.time, NEVER))
-        for time, (_, way) in zip(times, possible, strict=True)
-    ]
+    return found or list(ways(pattern, size, group, allowed))
 
 
-def _by_time(times: Mapping[str, Seconds]) -> list[list[str]]:
-    """Names from the least time on, equal ones together; of many plans all at once."""
-    if not all(map(is_number, times.values())):
-        return [list(times)]
-    return [
-        [name for name, time in times.items() if time == least]
-        for least in sorted(set(times.values()))
-    ]
-
-
-def _by_rules(
-    pattern: Pattern, size: Bytes, group: Group, allowed: Allowed
-) -> list[Way]:
-    """Ways of the algorithm that MPI's rules name, for one plan or each of many."""
-    names: Any = None
-    if is_number(size) and is_number(group.num_ranks) and is_number(group.num_nodes):
-        names = mpi_algorithm(
-            group.backend, pattern, size, group.num_ranks, group.num_nodes
-        )
-        known = [names]
-    else:
-        import numpy as np  # noqa: PLC0415 - only batches of plans need it
-
-        rules = np.vectorize(partial(mpi_algorithm, group.backend, pattern), [object])
-        names = rules(size, group.num_ranks, group.num_nodes)
-        known = list(dict.fromkeys(names.ravel().tolist()))
-    if known == [None]:
-        return list(ways(pattern, size, group, allowed))
-    return [
-        way._replace(time=where(names == name, way.time, NEVER))
-        for name in known
-        for way in ways(pattern, size, group, allowed._replace(algorithm=name))
-    ]
-
-
-def _least(
-    pattern: Pattern, name: str, size: Bytes, group: Group, own: Sequence[Estimate]
-) -> Seconds:
+def _least(pattern: Pattern, name: str, size: Bytes, group: Group) -> Seconds:
     """What the devices' library expects of an algorithm, by which it chooses."""
     place = group.place
     if place is None or (name in _BY_SWITCHES and not place.has_sums):
         return NEVER
     if place.rccl is not None:
         return expected_time(pattern, name, size, _communicator(place), place.rccl)
-    known = _communicator(place)
-    try:
-        return _known_least(pattern, size, known)[name]
-    except TypeError:  # arrays, of many plans, have no hash
-        return _least_of(own, size)
-
-
-def _least_of(estimated: Sequence[Estimate], size: Bytes) -> Seconds:
-    """Least time that is expected under any protocol."""
-    return reduce(minimum, (each.time(size) for each in estimated))
+    return _known_least(pattern, size, _communicator(place))[name]
 
 
 @lru_cache(maxsize=1024)
 def _known_least(
     pattern: Pattern, size: Bytes, group: Communicator
 ) -> dict[str, Seconds]:
-    """The same by algorithm: other links of the same kind change nothing of it."""
-    known = _known_estimates(pattern, known_size(size, group), group)
-    return {name: _least_of(own, size) for name, own in known.items()}
+    """Least time that NCCL expects of each algorithm under any protocol."""
+    known = _estimates(pattern, known_size(size, group), group)
+    return {name: min(each.time(size) for each in own) for name, own in known.items()}
 
 
 def _communicator(place: Place) -> Communicator:
     """What NCCL knows of a group: nothing of what its links carry in truth."""
-    try:
-        return _known_communicator(place._replace(slower=1.0, moved=0.0))
-    except TypeError:  # arrays, of many plans, have no hash
-        return communicator(place)
+    return _known_communicator(place._replace(slower=1.0, moved=0.0))
 
 
 _known_communicator = lru_cache(maxsize=1024)(communicator)
@@ -246,24 +190,18 @@ def _expected(
     if pattern not in PASSES or group.place is None:
         return {}
     known = _communicator(group.place)
-    try:
-        return _known_estimates(pattern, known_size(size, known), known)
-    except TypeError:  # arrays, of many plans, have no hash
-        return _estimates(pattern, size, known)
+    return _estimates(pattern, known_size(size, known), known)
 
 
+@lru_cache(maxsize=1024)
 def _estimates(
     pattern: Pattern, size: Bytes, group: Communicator
 ) -> dict[str, tuple[Estimate, ...]]:
-    """Estimates of a group by algorithm."""
+    """Estimates of a group by algorithm, which other links of the same kind share."""
     found: dict[str, tuple[Estimate, ...]] = {}
     for each in estimates(pattern, size, group):
         found[each.algorithm] = (*found.get(each.algorithm, ()), each)
     return found
-
-
-_known_estimates = lru_cache(maxsize=1024)(_estimates)
-"""The same for one plan: other links of the same kind change nothing of it."""
 
 
 def _priced(
@@ -281,31 +219,25 @@ def _priced(
     found = list(ways(pattern, size, group, allowed))
     if not found or not expected or group.place is None:
         return found
-    is_known = reduce(maximum, (each.is_open for each in expected))
+    is_known = any(each.is_open for each in expected)
     known = [
-        way._replace(
-            time=where(
-                maximum(
-                    1 - is_known, _is_fitted(allowed.algorithm, way.protocol, group)
-                ),
-                way.time,
-                NEVER,
-            )
-        )
+        way
+        if not is_known or _is_fitted(allowed.algorithm, way.protocol, group)
+        else way._replace(time=NEVER)
         for way in found
     ]
     for each in expected:
         if each.protocol in (allowed.protocol or each.protocol):
-            is_fitted = _is_fitted(each.algorithm, each.protocol, group)
-            if is_number(is_fitted) and is_fitted:
+            if _is_fitted(each.algorithm, each.protocol, group):
                 continue
             time = lasting(each, size, group.place)
             latency = lasting(each, 0.0, group.place)
             if each.algorithm in _DOUBLE_TREES:
                 time = maximum(time, latency + _tree_nic_time(size, group))
-            time = where(is_fitted, NEVER, time)
-            way = found[0]._replace(protocol=each.protocol, is_expected=True)
-            known.append(way._replace(time=time, latency=latency))
+            name, steps = found[0].algorithm, found[0].steps
+            known.append(
+                Way(name, each.protocol, time, steps, is_expected=True, latency=latency)
+            )
     return known
 
 
@@ -316,13 +248,12 @@ def _tree_nic_time(size: Bytes, group: Group) -> Seconds:
     tree and is a leaf of the other; of two or three nodes, one has that many edges.
     NCCL's estimate counts the 2 (n - 1) / n buffers of a ring, which can be less.
     """
-    if group.nics is None:
+    if group.nics is None or group.num_nodes <= 1:
         return 0.0
-    sent = minimum(group.num_nodes, 4) * size / 2
-    return where(group.num_nodes > 1, sent / group.nics.node, 0.0)
+    return min(group.num_nodes, 4) * size / 2 / group.nics.node
 
 
-def _is_fitted(algorithm: str, protocol: str, group: Group) -> Count:
+def _is_fitted(algorithm: str, protocol: str, group: Group) -> bool:
     """Whether a link's times were fitted for an algorithm under a protocol.
 
     Protocols that name algorithms were fitted on those, all others on rings. A link
@@ -330,13 +261,7 @@ def _is_fitted(algorithm: str, protocol: str, group: Group) -> Count:
     """
     if not group.lanes:
         return algorithm == "ring" and protocol == "simple"
-    rings = [lane for lane in group.lanes if not lane.algorithms]
-    fits = [lane.is_open for lane in group.lanes if algorithm in lane.algorithms]
-    if algorithm == "ring":
-        fits += [
-            lane.is_open
-            for lane in rings
-            if lane.protocol == protocol
-            or [other.link for other in rings].count(lane.link) > 1
-        ]
-    return reduce(maximum, fits, 0.0)
+    if any(algorithm in lane.algorithms for lane in group.lanes):
+        return True
+    rings = [lane.protocol for lane in group.lanes if not lane.algorithms]
+    return algorithm == "ring" and (len(rings) > 1 or protocol in rings)

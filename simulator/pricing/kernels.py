@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import lru_cache
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
 
 from rehearsal.models.work import Attended, Work
 from rehearsal.simulator.cost_models.convolutions.choice import (
@@ -42,7 +42,8 @@ _ALIGNED = 8  # numbers of two bytes in 16 B, which tensor cores load at once
 _OF_GA100 = 8  # its tensor cores do 16 times what its lanes do, other Ampere's 4 times
 
 
-class Achieved(NamedTuple):
+@dataclass(frozen=True, eq=False)
+class Achieved:
     """A device under a profile, in a plan's number format.
 
     Fields:
@@ -58,29 +59,29 @@ class Achieved(NamedTuple):
     peak: FlopPerSecond
     narrow_peak: FlopPerSecond
 
-    @property
+    @cached_property
     def bandwidth(self) -> BytesPerSecond:
         """What large kernels between products reach of the memory's [B/s]."""
         return self.profile.memory_efficiency * self.device.memory_bandwidth
 
-    @property
+    @cached_property
     def maps_bandwidth(self) -> BytesPerSecond:
         """What kernels over feature maps reach of the memory's [B/s]."""
         share = self.profile.maps_efficiency or self.profile.memory_efficiency
         return share * self.device.memory_bandwidth
 
-    @property
+    @cached_property
     def num_units(self) -> Count:
         """Streaming multiprocessors, or 1 for a device without [1]."""
         return max(self.device.num_units, 1)
 
-    @property
+    @cached_property
     def product_efficiency(self) -> Ratio:
         """Share of the format's peak that large products reach [1]."""
         profile = self.profile
         return profile.matrix_efficiency * (profile.vector_efficiency**self.is_vector)
 
-    @property
+    @cached_property
     def is_vector(self) -> bool:
         """Whether no tensor cores help with the format.
 
@@ -91,19 +92,19 @@ class Achieved(NamedTuple):
         packed = 1 if "tf32" in peaks else _PACKED
         return self.peak <= packed * peaks.get("fp32", 0.0)
 
-    @property
+    @cached_property
     def _has_tensor_cores(self) -> bool:
         """Whether the device multiplies any format faster than vector units do."""
         peaks = self.device.peak
         return "tf32" in peaks or max(peaks.values()) > _PACKED * peaks.get("fp32", 0.0)
 
-    @property
+    @cached_property
     def vector_rate(self) -> FlopPerSecond:
         """What large products reach without tensor cores [FLOP/s]."""
         share = self.profile.matrix_efficiency * self.profile.vector_efficiency
         return share * self.device.peak.get("fp32", self.peak)
 
-    @property
+    @cached_property
     def function_rate(self) -> PerSecond:
         """Exponentials and the like that all units compute [1/s].
 
@@ -120,7 +121,7 @@ class Achieved(NamedTuple):
         lanes = 64 if is_ga100 or device.architecture in _NARROW else 128
         return 16 * rate / (2 * lanes)
 
-    @property
+    @cached_property
     def convolution_rates(self) -> Rates:
         """What the device achieves on the products and copies of a convolution."""
         is_in_order = self.profile.has_channels_last
@@ -181,11 +182,10 @@ def formula_time(work: Work, achieved: Achieved) -> Seconds:
         )
     if work.kind == "maps":
         return starting + memory_time(work.size, achieved.maps_bandwidth)
-    efficiency: Ratio = {
-        "memory": profile.memory_efficiency,
-        "scores": profile.scores_efficiency,
-        "loss": profile.loss_efficiency,
-    }[work.kind]
+    efficiency = profile.memory_efficiency
+    if work.kind != "memory":
+        is_loss = work.kind == "loss"
+        efficiency = profile.loss_efficiency if is_loss else profile.scores_efficiency
     return starting + memory_time(
         work.size, efficiency * achieved.device.memory_bandwidth
     )
@@ -255,7 +255,7 @@ def _product_time(work: Work, achieved: Achieved) -> Seconds:
         rates["small_tiles"] = profile.small_tiles
     try:
         return _known_time(formula, *dimensions, **rates)
-    except TypeError:  # arrays, of many plans, have no hash
+    except TypeError:  # the arrays of a fit have no hash
         return _time(formula, *dimensions, **rates)
 
 

@@ -1,18 +1,21 @@
-"""Groups of a mesh on a cluster, found once for all plans that have both."""
+"""What pricers share: groups of a mesh on a cluster, rates of a device, profiles."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.simulator.pricing.placement import Group, Spread
+from rehearsal.models.record import record
+from rehearsal.simulator.pricing.kernels import Achieved
+from rehearsal.simulator.pricing.placement import Group, Placement
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.primitives.workload import Axis, Pattern
-from rehearsal.topologies.hardware import Cluster
+from rehearsal.topologies.hardware import Cluster, Device
 from rehearsal.topologies.profile import Profile
+from rehearsal.topologies.units import FlopPerSecond
 
 
 class KnownGroups(NamedTuple):
@@ -20,14 +23,14 @@ class KnownGroups(NamedTuple):
 
     Fields:
         of_messages: by axis, pair of ranks and pattern.
-        rings: by axis, and how it lies on nodes.
+        rings: by placement, which all meshes on the cluster share.
     """
 
     of_messages: dict[tuple[Axis, tuple[int, int], Pattern], Group]
-    rings: dict[tuple[Axis, Spread], Group]
+    rings: dict[Placement, Group]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class Same:
     """Stands for an object, and for no other that is equal."""
 
@@ -53,8 +56,25 @@ def known_groups(cluster: Cluster, profile: Profile, degrees: Degrees) -> KnownG
 
 
 @lru_cache(maxsize=64)
-def _known(*_: object) -> KnownGroups:
-    return KnownGroups({}, {})
+def _known(cluster: Same, profile: Same, _: Degrees) -> KnownGroups:
+    return KnownGroups({}, _rings(cluster, profile))
+
+
+@lru_cache(maxsize=64)
+def _rings(*_: Same) -> dict[Placement, Group]:
+    return {}
+
+
+def known_rates(
+    device: Device, profile: Profile, peak: FlopPerSecond, narrow_peak: FlopPerSecond
+) -> Achieved:
+    """The same `Achieved` for the same arguments, by which kernel times are cached."""
+    return _rates(Same(device), Same(profile), peak, narrow_peak)
+
+
+@lru_cache(maxsize=64)
+def _rates(device: Same, profile: Same, *peaks: FlopPerSecond) -> Achieved:
+    return Achieved(device.value, profile.value, *peaks)
 
 
 def changed_profile(profile: Profile, **values: Any) -> Profile:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import cast
 
 from rehearsal.models.work import Work
 from rehearsal.topologies.kernels import KernelTable, Point
@@ -30,7 +29,7 @@ def measured_time(work: Work, table: KernelTable) -> Seconds | None:
     T = roofline(F, S) · exp Σ w ln(measured ÷ roofline),  w ∝ 1 / distance²
 
     Args:
-        work: the kernel; its numbers may be NumPy arrays.
+        work: the kernel.
         table: of the plan's number format.
 
     Source: inverse distance weighting, Shepard 1968 (from memory).
@@ -38,10 +37,7 @@ def measured_time(work: Work, table: KernelTable) -> Seconds | None:
     points = table.points.get(work.function)
     if not points:
         return None
-    sizes = (*dims_of(work), work.flop, work.size)
-    if any(hasattr(each, "shape") for each in sizes):
-        return _broadcast(sizes, points, table)
-    return _time(sizes, points, table)
+    return _time((*dims_of(work), work.flop, work.size), points, table)
 
 
 def dims_of(work: Work) -> tuple[float, ...]:
@@ -99,17 +95,3 @@ def _between(size: float, points: Sequence[Point], logs: Sequence[float]) -> Rat
 def _distance(dims: Sequence[float], others: Sequence[float]) -> float:
     pairs = zip(dims, others, strict=True)
     return math.hypot(*(math.log(one / other) for one, other in pairs))
-
-
-def _broadcast(
-    sizes: Sequence[float], points: Sequence[Point], table: KernelTable
-) -> Seconds:
-    """Times of many kernels, one a plan."""
-    import numpy as np  # noqa: PLC0415 - only batches of plans come here
-
-    arrays = np.broadcast_arrays(*sizes)
-    times = [
-        _time([float(each) for each in row], points, table)
-        for row in zip(*(array.ravel() for array in arrays), strict=True)
-    ]
-    return cast("Seconds", np.reshape(times, arrays[0].shape))

@@ -46,11 +46,12 @@ def paced(plan: Plan, pricer: Pricer) -> Pricer:
         host_pass=0.0,
         host_step=0.0,
     )
-    time = measured.time - _pulled_before(plan, pricer)
+    alone = replace(pricer, lateness=1.0)  # as it was measured
+    time = measured.time - _pulled_before(plan, alone)
     if time <= 0:
         problem = "is shorter than the parameter pull that it must include"
         raise PlanError([Fault("device_step.time", problem)])
-    pace = time * plan_crowding(plan) / priced_step(plan, pricer)
+    pace = time * plan_crowding(plan) / priced_step(plan, alone)
     return replace(pricer, profile=hostless, pace=pace)
 
 

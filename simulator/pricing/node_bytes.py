@@ -9,13 +9,12 @@ pairwise all-to-all do not contend with those of other groups for a single NIC.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import lru_cache, partial
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm
-from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
+from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.formulas.elementwise import is_number
 from rehearsal.simulator.pricing.placement import Group
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
@@ -66,7 +65,7 @@ def nic_time(row: Algorithm, size: Bytes, group: Group, options: Options) -> Sec
     Args:
         row: the algorithm.
         size: S, in NCCL's convention for the pattern [B].
-        group: the ranks and their links, of one plan or of many.
+        group: the ranks and their links.
         options: choices within the algorithm.
     """
     is_levelled = (row.pattern, row.name) == ("all-reduce", "hierarchical")
@@ -77,9 +76,9 @@ def nic_time(row: Algorithm, size: Bytes, group: Group, options: Options) -> Sec
     values = (group.num_ranks, group.num_nodes, node, rank, adapters, fabric, root)
     if all(map(is_number, values)):
         return size * _per_byte(row, options, *values)
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
+    import numpy as np  # noqa: PLC0415 - only the arrays of a fit need it
 
-    each = np.vectorize(partial(_per_byte, row, DEFAULTS), [float])
+    each = np.vectorize(partial(_per_byte, row, options), [float])
     time: Seconds = size * each(*values)
     return time
 
@@ -99,7 +98,6 @@ def _per_byte(  # noqa: PLR0913, PLR0917 - flat, so that it can be vectorized
         return 0.0
     per_node = ceil(num_ranks / num_nodes)
     per_nic = min(ceil(per_node / adapters), per_node)
-    options = replace(options, per_node=int(options.per_node))
     return sum(
         max(load.port / fabric, load.nic / rank, load.node / node, load.root / root)
         for load in _loads(row, int(num_ranks), per_node, per_nic, options)

@@ -6,7 +6,7 @@ hop of its ring gives.
 
 A library has several protocols on a link; what each gives a group is a `Lane`.
 
-Degrees may be NumPy arrays, one entry per plan.
+Constants of the profile may be NumPy arrays, one entry per profile of a fit.
 
 Limits: equal nodes on a non-blocking switch. All groups of one axis communicate at
 the same time, and those that leave a node share its adapters evenly; different axes
@@ -18,18 +18,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import reduce
+from math import ceil, floor
 from typing import NamedTuple
 
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    ceil,
-    floor,
-    is_number,
-    maximum,
-    minimum,
-    where,
-)
+from rehearsal.models.record import record
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.simulator.pricing.link_fits import (
     as_measured,
     cable_share,
@@ -48,7 +43,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seco
 _TRANSFERS: frozenset[Axis] = frozenset({"pipeline", "embedding"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@record(kw_only=True)
 class Lane:
     """What one protocol gives a group.
 
@@ -56,7 +51,6 @@ class Lane:
         link: that it runs on.
         protocol: what a report calls it.
         algorithms: that it serves; empty for all that need no help from the switch.
-        is_open: whether the links of the group have it [1].
         start: time of a collective beside its steps [s].
         hop: latency of one step [s].
         outer_hop: latency of a step between nodes [s].
@@ -71,7 +65,6 @@ class Lane:
     link: str
     protocol: str
     algorithms: tuple[str, ...]
-    is_open: Count
     start: Seconds
     hop: Seconds
     outer_hop: Seconds
@@ -88,14 +81,37 @@ class Spread(NamedTuple):
 
     Fields:
         size: ranks [1].
-        crosses: whether any such group leaves a node [1].
+        crosses: whether any such group leaves a node.
         flows: groups, itself included, that leave or enter a node at once and so
             share its adapters [1].
     """
 
     size: Count
-    crosses: Count
+    crosses: bool
     flows: Count
+
+
+class Placement(NamedTuple):
+    """All that a group's links depend on besides the cluster; meshes share these.
+
+    Fields:
+        axis: of the mesh.
+        size: ranks [1].
+        num_nodes: that have them [1].
+        crosses: whether any such group leaves a node.
+        sharing: groups that share a node's NICs [1].
+        leaving: share of the ring's hops that leave a node, if any does [1].
+        senders: adjacent GPUs that hold the same rank of their groups; 0 for groups
+            that join pipeline stages [1].
+    """
+
+    axis: Axis
+    size: Count
+    num_nodes: Count
+    crosses: bool
+    sharing: Count
+    leaving: Ratio
+    senders: Count
 
 
 class Inside(NamedTuple):
@@ -132,7 +148,7 @@ class Nics(NamedTuple):
     lockstep: BytesPerSecond
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Group:
     """The ring of one axis's ranks, under the first protocol of its links.
 
@@ -183,29 +199,34 @@ def group(
         profile: fits of the links.
         pair: pipeline ranks of sender and receiver, for `pipeline`.
     """
-    over = spread(axis, degrees, cluster.devices_per_node, pair)
-    return spread_group(axis, degrees, cluster, profile, over)
+    per_node = cluster.devices_per_node
+    over = spread(axis, degrees, per_node, pair)
+    return placed_group(placement(axis, degrees, per_node, over), cluster, profile)
 
 
-def spread_group(
-    axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile, over: Spread
-) -> Group:
-    """The same of a group whose spread is known.
+def placement(axis: Axis, degrees: Degrees, per_node: int, over: Spread) -> Placement:
+    """Placement of the worst-placed group of an axis, given its spread."""
+    size, crosses, flows = over
+    joins_stages = axis in _TRANSFERS or axis == "model"
+    return Placement(
+        axis,
+        size,
+        _num_nodes(axis, degrees, per_node, size) if crosses else 1,
+        crosses,
+        min(flows, per_node),
+        _leaving(axis, degrees, per_node),
+        0 if joins_stages else min(degrees.placed(axis).stride, per_node),
+    )
 
-    Of a plan whose group stays in a node, nothing of the network is in the answer, so
-    that it is the same whatever joins the nodes.
 
-    Args:
-        axis: of the mesh.
-        degrees: ranks of each axis.
-        cluster: nodes and links.
-        profile: fits of the links.
-        over: how the worst-placed group lies on nodes.
+def placed_group(placed: Placement, cluster: Cluster, profile: Profile) -> Group:
+    """Ring of a group whose placement is known.
+
+    If the group stays in a node, nothing of the network is in the answer, so that it is
+    the same whatever joins the nodes.
     """
     cluster = as_measured(cluster, profile)
-    per_node = cluster.devices_per_node
-    size, crosses, flows = over
-    sharing = minimum(flows, per_node)
+    axis, size, num_nodes, crosses, sharing, leaving, senders = placed
     adapters = _adapters(cluster, axis, sharing)
     fabrics = [
         _along_axes(fit, cluster.fabric, size)
@@ -220,52 +241,46 @@ def spread_group(
     ]
     outside = [minimum(inside, rate) for rate in carried]
     fabric, network = fabrics[0], networks[0]
-    leaving = _leaving(axis, degrees, per_node)
     near = maximum(fabric.hop, posting_time(cluster))
     if network.nics < float("inf"):  # a benchmark's hop is the mean over its whole ring
         leaving = 1.0
-    num_nodes = _num_nodes(axis, degrees, per_node, size, crosses)
     lanes: list[Lane] = []
-    is_between = _is_any(crosses)
-    if not _are_plain(fabrics) or (is_between and not _are_plain(networks)):
-        if cluster.fabric.bandwidth < float("inf") and _is_any(1 - crosses):
-            name, is_open = cluster.fabric.name, 1 - crosses
-            rates = (reached * long_rate(fit, cluster.fabric) for fit in fabrics)
-            for fit, rate in zip(fabrics, rates, strict=True):
-                lanes.append(_lane(fit, fit.hop, rate, name, is_open, size))
-        if cluster.network.bandwidth < float("inf") and is_between:
-            name, hosts = cluster.network.name, minimum(size, cluster.num_nodes)
+    if not _are_plain(fabrics) or (crosses and not _are_plain(networks)):
+        if cluster.fabric.bandwidth < float("inf") and not crosses:
+            for fit in fabrics:
+                rate = reached * long_rate(fit, cluster.fabric)
+                lanes.append(_lane(fit, fit.hop, rate, cluster.fabric.name, size))
+        if cluster.network.bandwidth < float("inf") and crosses:
+            name, hosts = cluster.network.name, min(size, cluster.num_nodes)
             for fit, rate in zip(networks, outside, strict=True):
                 hop = _mean_hop(fit, leaving, near)
-                lanes.append(_lane(fit, hop, rate, name, crosses, hosts))
+                lanes.append(_lane(fit, hop, rate, name, hosts))
     nic = long_rate(network, cluster.network)
-    own = minimum(carried[0], _own_nics(cluster) * nic)
-    lockstep = own
-    if axis not in _TRANSFERS and axis != "model":
-        # The same ranks of all groups on a node are adjacent GPUs.
-        senders = minimum(degrees.placed(axis).stride, per_node)
+    lockstep = own = minimum(carried[0], _own_nics(cluster) * nic)
+    if senders:
         lockstep = minimum(own, _nearest_nics(cluster, senders) * nic)
     transfer = lockstep if axis == "context" else own
     nics = Nics(carried[0], own, adapters, inside, transfer, lockstep)
+    first = network if crosses else fabric
     return Group(
         size,
-        where(crosses, network.start, fabric.start),
-        where(crosses, _mean_hop(network, leaving, near), fabric.hop),
-        where(crosses, outside[0], reached * inside),
-        where(crosses, network.transfer, fabric.transfer),
+        first.start,
+        _mean_hop(network, leaving, near) if crosses else fabric.hop,
+        outside[0] if crosses else reached * inside,
+        first.transfer,
         num_nodes,
         _inside(cluster.fabric, fabrics),
-        where(crosses, network.hop, fabric.hop),
+        first.hop,
         place_of(cluster, size, num_nodes, adapters, carried[0]),
         tuple(lanes),
         cluster.backend,
-        nics if is_between else None,
+        nics if crosses else None,
     )
 
 
 def _own_nics(cluster: Cluster) -> Count:
     """NICs that one GPU sends through: one, unless it has several of its own [1]."""
-    return maximum(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
+    return max(cluster.adapters_per_node / cluster.devices_per_node, 1.0)
 
 
 def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
@@ -277,17 +292,12 @@ def _adapters(cluster: Cluster, axis: Axis, sharing: Count) -> Count:
     adapters = cluster.adapters_per_node / sharing
     if axis not in _TRANSFERS:
         return adapters
-    return minimum(adapters, _nearest_nics(cluster, sharing))
+    return min(adapters, _nearest_nics(cluster, sharing))
 
 
 def _nearest_nics(cluster: Cluster, senders: Count) -> Count:
     """NICs for each of some adjacent GPUs, which all use their nearest [1]."""
-    return maximum(cluster.adapters_per_node / cluster.devices_per_node, 1 / senders)
-
-
-def _is_any(condition: Count) -> bool:
-    """Whether a condition holds, or may hold for any of many plans."""
-    return not is_number(condition) or bool(condition)
+    return max(cluster.adapters_per_node / cluster.devices_per_node, 1 / senders)
 
 
 def _along_axes(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
@@ -302,7 +312,7 @@ def _along_axes(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
         return fit
     axes = fabric.cables / 2
     hops = axes * num_ranks ** (1 / axes) / 2
-    share = minimum(hops / maximum(num_ranks - 1, 1), 1)
+    share = min(hops / max(num_ranks - 1, 1), 1)
     return replace(fit, hop=share * fit.hop)
 
 
@@ -316,19 +326,16 @@ def _inside(fabric: Link, fits: Sequence[LinkFit]) -> Inside:
     return Inside(fits[0].hop, rate, reduce(maximum, adds) if adds else rate / 2)
 
 
-def _num_nodes(
-    axis: Axis, degrees: Degrees, per_node: int, size: Count, crosses: Count
-) -> Count:
-    """Number of nodes that have a group's ranks."""
+def _num_nodes(axis: Axis, degrees: Degrees, per_node: int, size: Count) -> Count:
+    """Number of nodes that have the ranks of a group which leaves a node."""
     if axis == "model" and not degrees.has_near_stages:
         apart = degrees.pipeline * ceil(degrees.tensor / per_node)
         filled = ceil(degrees.plane * degrees.pipeline / per_node)
-        return where(crosses, maximum(minimum(apart, filled), 2), 1)
+        return max(min(apart, filled), 2)
     if axis in _TRANSFERS:
-        return where(crosses, minimum(size, 2), 1)
+        return min(size, 2)
     count, stride = degrees.placed(axis)
-    reached = minimum(count, maximum(ceil(count * stride / per_node), 2))
-    return where(crosses, reached, 1)
+    return min(count, max(ceil(count * stride / per_node), 2))
 
 
 def _leaving(axis: Axis, degrees: Degrees, per_node: int) -> Ratio:
@@ -349,19 +356,13 @@ def _are_plain(fits: Sequence[LinkFit]) -> bool:
     return not others and first.across == 1 and first.largest == float("inf")
 
 
-def _lane(  # noqa: PLR0913, PLR0917 - what a fit does not know of a group
-    fit: LinkFit,
-    hop: Seconds,
-    bandwidth: BytesPerSecond,
-    link: str,
-    is_open: Count,
-    num_ends: Count,
+def _lane(
+    fit: LinkFit, hop: Seconds, bandwidth: BytesPerSecond, link: str, num_ends: Count
 ) -> Lane:
     return Lane(
         link=link,
         protocol=fit.protocol,
         algorithms=fit.algorithms,
-        is_open=is_open,
         start=fit.start,
         hop=hop,
         outer_hop=fit.hop,
@@ -382,9 +383,9 @@ def ranks_per_node(span: Span, per_node: Count) -> Count:
         per_node: devices in a node [1].
     """
     count, stride = span
-    inside = minimum(maximum(floor(per_node / stride), 1), count)
-    is_whole = (inside * floor(count / inside) == count) * (stride <= per_node)
-    return where(is_whole, inside, 1)
+    inside = min(max(floor(per_node / stride), 1), count)
+    is_whole = count % inside == 0 and stride <= per_node
+    return inside if is_whole else 1
 
 
 def spread(
@@ -401,7 +402,7 @@ def spread(
         return Spread(tensor * pipeline, furthest >= per_node, per_node)
     if axis in _TRANSFERS:
         first, last = (0, pipeline - 1) if axis == "embedding" else pair
-        size = minimum(pipeline, 2)
+        size = min(pipeline, 2)
         if degrees.has_near_stages:
             ends, is_duplex = (int(first), int(last)), axis == "embedding"
             flows = _num_leaving(ends, degrees, per_node, is_duplex=is_duplex)
@@ -409,18 +410,18 @@ def spread(
         return Spread(size, _is_apart(first, last, plane, per_node), plane)
     count, stride = degrees.placed(axis)
     block = count * stride
-    straddles = (per_node % block != 0) * (plane * pipeline > per_node)
-    is_aligned = (block % per_node == 0) * (per_node % stride == 0)
-    return Spread(count, straddles, where(is_aligned, stride, 2 * stride))
+    straddles = per_node % block != 0 and plane * pipeline > per_node
+    is_aligned = block % per_node == 0 and per_node % stride == 0
+    return Spread(count, straddles, (stride if is_aligned else 2 * stride))
 
 
-def _is_apart(first: Count, last: Count, plane: Count, per_node: int) -> Count:
+def _is_apart(first: Count, last: Count, plane: Count, per_node: int) -> bool:
     """Whether any rank of one stage is on another node than its peer."""
-    begins = floor(first * plane / per_node) != floor(last * plane / per_node)
-    ends = floor(((first + 1) * plane - 1) / per_node) != floor(
-        ((last + 1) * plane - 1) / per_node
+    one, other = first * plane, last * plane
+    return (
+        one // per_node != other // per_node
+        or (one + plane - 1) // per_node != (other + plane - 1) // per_node
     )
-    return maximum(begins, ends)
 
 
 def _num_leaving(

@@ -30,17 +30,22 @@ from rehearsal.simulator.pricing.choice import (
 )
 from rehearsal.simulator.pricing.host_rates import host_rates
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time
-from rehearsal.simulator.pricing.known_groups import KnownGroups, known_groups
+from rehearsal.simulator.pricing.known_groups import (
+    KnownGroups,
+    known_groups,
+    known_rates,
+)
 from rehearsal.simulator.pricing.link_fits import adapter_rate, node_rate
 from rehearsal.simulator.pricing.measured_kernels import measured_time
 from rehearsal.simulator.pricing.nccl.places import nccl_generation
 from rehearsal.simulator.pricing.neighbours import busiest
 from rehearsal.simulator.pricing.placement import (
     Group,
-    Spread,
+    Placement,
+    placed_group,
+    placement,
     ranks_per_node,
     spread,
-    spread_group,
 )
 from rehearsal.simulator.pricing.price import (
     Price,
@@ -83,8 +88,8 @@ _OF_SHARDS = frozenset({"all-gather", "reduce-scatter"})
 _known_time = lru_cache(maxsize=4096)(chosen_time)
 """The same for one plan, whose collectives come back in the next."""
 
-_known_spread = lru_cache(maxsize=4096)(spread)
-"""The same for one mesh, whatever joins its devices."""
+_known_kernel_time = lru_cache(maxsize=8192)(formula_time)
+"""The same for layouts that differ in PP or DP size, which run the same kernels."""
 
 _known_choice = lru_cache(maxsize=4096)(choose)
 """The same for one plan, whose report asks for it at every message."""
@@ -134,7 +139,7 @@ class Pricer:
     def __post_init__(self) -> None:
         """Gather what is asked for at every kernel and message."""
         cluster, profile = self.cluster, self.profile
-        achieved = Achieved(cluster.device, profile, self.peak, self.narrow_peak)
+        achieved = known_rates(cluster.device, profile, self.peak, self.narrow_peak)
         # The record is frozen for everyone else; nobody has seen it yet.
         object.__setattr__(self, "achieved", achieved)
         known = known_groups(cluster, profile, self.degrees)
@@ -153,22 +158,23 @@ class Pricer:
             if entry is None or entry[0] is not item:
                 entry = known[key] = (item, self.item(item, phase))
             prices.append(entry[1])
-        return in_a_row(prices)
+        return prices[0] if len(prices) == 1 else in_a_row(prices)
 
     def item(self, item: Item, phase: Phase) -> Price:
         """Price of one kernel, message, host task or repetition."""
         if isinstance(item, Work):
             price = kernel(self.kernel_time(item), self.kernel_host_time(item, phase))
-            return self._launched(price)
+            return blocking(price) if self.profile.is_blocking else price
+        if isinstance(item, Message):
+            price = message(self.message_time(item), self.message_host_time(item))
+            is_blocking = self.profile.is_blocking and phase != "message"
+            return blocking(price) if is_blocking else price
         if isinstance(item, Repeat):
             return self._once(item.items, item.phase or phase).repeat(item.count)
         if isinstance(item, Beside):
             works = self.items(item.works, phase)
             sent = self.item(item.message, phase)
             return sent.beside(works, self.profile.overlap_slowdown)
-        if isinstance(item, Message):
-            price = message(self.message_time(item), self.message_host_time(item))
-            return price if phase == "message" else self._launched(price)
         if isinstance(item, HostTask) and item.kind in {"update", "copy"}:
             return kernel(self._offload_time(item, phase), 0.0)
         if isinstance(item, HostTask):
@@ -184,10 +190,6 @@ class Pricer:
             return (task.sent + task.received) / rates.copy + task.moved / rates.update
         copies = max(task.sent, task.received) / rates.copy
         return max(copies - self._once(task.overlapped, phase).issued, 0.0)
-
-    def _launched(self, price: Price) -> Price:
-        """Price of a kernel or message as the platform launches it."""
-        return blocking(price) if self.profile.is_blocking else price
 
     def _once(self, items: tuple[Item, ...], phase: Phase) -> Price:
         """Price of items that recur, such as a block's in every stage.
@@ -223,7 +225,7 @@ class Pricer:
             time = measured_time(work, self.kernels)
             if time is not None:
                 return time
-        return formula_time(work, self.achieved)
+        return _known_kernel_time(work, self.achieved)
 
     def kernel_host_time(self, work: Work, phase: Phase) -> Seconds:
         """Host time to issue a kernel: eager dispatch, by phase."""
@@ -383,25 +385,38 @@ class Pricer:
         """
         key = (item.axis, item.pair, item.pattern)
         known = self._groups.of_messages
-        if key not in known:
-            known[key] = self._new_group(*key)
-        return known[key]
+        found = known.get(key)
+        if found is None:
+            found = known[key] = self._new_group(*key)
+        return found
 
     def _new_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> Group:
         if pattern == "all-to-all":
             return exchange_group(axis, self.degrees, self.cluster, self.profile)
-        over = _known_spread(axis, self.degrees, self.cluster.devices_per_node, pair)
-        if axis == "pipeline" and pattern != "send":
-            axis = "embedding"  # likewise a collective of two stages, under its limits
+        placed = _placement(
+            axis, pair, pattern, self.degrees, self.cluster.devices_per_node
+        )
         rings = self._groups.rings
-        if (axis, over) not in rings:
-            rings[axis, over] = self._new_ring(axis, over)
-        return rings[axis, over]
+        found = rings.get(placed)
+        if found is None:
+            found = rings[placed] = self._new_ring(placed)
+        return found
 
-    def _new_ring(self, axis: Axis, over: Spread) -> Group:
-        ring = spread_group(axis, self.degrees, self.cluster, self.profile, over)
-        has_first = axis in FEW_BYTES and not self._knows_library
+    def _new_ring(self, placed: Placement) -> Group:
+        ring = placed_group(placed, self.cluster, self.profile)
+        has_first = placed.axis in FEW_BYTES and not self._knows_library
         return replace(ring, lanes=()) if has_first else ring
+
+
+@lru_cache(maxsize=4096)
+def _placement(
+    axis: Axis, pair: tuple[int, int], pattern: Pattern, degrees: Degrees, per_node: int
+) -> Placement:
+    """Placement of a message's group in a mesh, whatever joins its devices."""
+    over = spread(axis, degrees, per_node, pair)
+    if axis == "pipeline" and pattern != "send":
+        axis = "embedding"  # likewise a collective of two stages, under its limits
+    return placement(axis, degrees, per_node, over)
 
 
 def _slowdown(work: Work, profile: Profile) -> Ratio:

@@ -1,6 +1,6 @@
 """What each algorithm of the table takes on the links of a group, protocol by protocol.
 
-Formulas take arrays, one entry a plan; names are only for one plan.
+Latencies and bandwidths may be NumPy arrays, one entry per profile of a fit.
 
 Limits: an algorithm's time is its closed form on an idle crossbar; that of trees over
 several nodes has a level for each, and none is faster than a node's NICs allow. Sends
@@ -15,11 +15,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
-from rehearsal.simulator.cost_models.collectives.options import (
-    DEFAULTS,
-    Options,
-    chosen,
-)
+from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.cost_models.formulas.all_reduces import (
     LevelsCost,
@@ -31,12 +27,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     collective_time,
     grain_of,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_number,
-    maximum,
-    minimum,
-    where,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.cost_models.formulas.gathers import chain_over_nodes
 from rehearsal.simulator.pricing.nccl.constants import PIECE
 from rehearsal.simulator.pricing.nccl.places import nccl_generation
@@ -105,18 +96,17 @@ def candidates(
     Raises:
         ValueError: there is no such algorithm.
     """
+    if (pattern, algorithm) in TABLE:
+        return [TABLE[pattern, algorithm]]
     rows = [row for (kind, _), row in TABLE.items() if kind == pattern]
     if algorithm == AUTO:
         return [row for row in rows if row.name in offered] or rows
-    named = [row for row in rows if row.name == algorithm]
-    if not named:
-        known = ", ".join(row.name for row in rows)
-        raise ValueError(f"unknown {pattern} algorithm {algorithm!r}; allowed: {known}")
-    return named
+    known = ", ".join(row.name for row in rows)
+    raise ValueError(f"unknown {pattern} algorithm {algorithm!r}; allowed: {known}")
 
 
 def formula(row: Algorithm, group: Group, options: Options) -> Callable[..., object]:
-    """Formula that prices an algorithm for a group of one plan."""
+    """Formula that prices an algorithm for a group."""
     levels = _levels(row)
     if levels and _has_levels(row, group, options):
         return levels.cost
@@ -181,20 +171,17 @@ def ways(
     Raises:
         ValueError: there is no such algorithm.
     """
-    is_asked = allowed.algorithm != AUTO
+    is_asked, options = allowed.algorithm != AUTO, allowed.options
     for row in candidates(pattern, allowed.algorithm, allowed.offered):
-        own = _with_columns(row, group.num_ranks, allowed.options)
-        is_possible = _is_possible(row, group.num_ranks, own)
-        if _is_one(is_possible) and not is_possible:
+        if row.allows(int(group.num_ranks), options):  # the reason why it does not
             continue
         for lane in _lanes(row, group, is_asked=is_asked):
             if lane.protocol == (allowed.protocol or lane.protocol):
-                time, steps, latency = _time_and_steps(row, size, group, lane, own)
-                time = where(is_possible, time, NEVER)
+                time, steps, latency = _time_and_steps(row, size, group, lane, options)
                 yield Way(row.name, lane.protocol, time, steps, latency=latency)
 
 
-def _lanes(row: Algorithm, group: Group, *, is_asked: bool) -> Iterator[Lane]:
+def _lanes(row: Algorithm, group: Group, *, is_asked: bool) -> Sequence[Lane]:
     """Lanes that serve an algorithm.
 
     Only a protocol that says so gets help from the switch, and one that names what it
@@ -202,12 +189,10 @@ def _lanes(row: Algorithm, group: Group, *, is_asked: bool) -> Iterator[Lane]:
     name nothing, or else all.
     """
     lanes = group.lanes or (_only_lane(group),)
-    for link in dict.fromkeys(lane.link for lane in lanes):
-        own = [lane for lane in lanes if lane.link == link]
-        served = [lane for lane in own if serves(lane.algorithms, row)]
-        if is_asked and not served:
-            served = [lane for lane in own if not lane.algorithms] or own
-        yield from served
+    served = [lane for lane in lanes if serves(lane.algorithms, row)]
+    if is_asked and not served:
+        return [lane for lane in lanes if not lane.algorithms] or lanes
+    return served
 
 
 def serves(algorithms: Sequence[str], row: Algorithm) -> bool:
@@ -228,7 +213,6 @@ def _only_lane(group: Group) -> Lane:
         link="",
         protocol="simple",
         algorithms=(),
-        is_open=1,
         start=group.start,
         hop=group.hop,
         outer_hop=group.outer_hop,
@@ -244,14 +228,13 @@ def _time_and_steps(
     row: Algorithm, size: Bytes, group: Group, lane: Lane, options: Options
 ) -> tuple[Seconds, Count, Seconds]:
     """Time, rounds and latency of an algorithm; for ever if the protocol is closed."""
-    is_used = lane.is_open * (size <= lane.largest)
-    if is_number(is_used) and not is_used:
+    if size > lane.largest:
         return NEVER, 0, 0.0
     bandwidth = lane.bandwidth
     if lane.across != 1:
         bandwidth = bandwidth / _slowdown(row, lane)
-    levels, is_spread = _levels(row), _has_levels(row, group, options)
-    if levels and is_number(is_spread) and is_spread:
+    levels = _levels(row)
+    if levels and _has_levels(row, group, options):
         time, steps, waits = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
         return lane.start + time, steps, lane.start + waits
     if row.name == "chain" and group.place is not None:
@@ -265,20 +248,9 @@ def _time_and_steps(
     time = time + lane.own_part * size / group.num_ranks / bandwidth
     if group.nics is not None:
         # A few bytes are all latency, and not worth counting message by message.
-        sending = nic_time(row, size, group, options) if _is_long(size) else 0.0
-        time = maximum(time, waits + where(size > _FEW, sending, 0.0))
-    if levels and not is_number(is_spread):
-        over = _over_nodes(levels, size, group, lane.outer_hop, bandwidth)
-        time, steps, waits = (
-            where(is_spread, spread, alone)
-            for spread, alone in zip(over, (time, steps, waits), strict=True)
-        )
-    return where(is_used, lane.start + time, NEVER), steps, lane.start + waits
-
-
-def _is_long(size: Bytes) -> bool:
-    """Whether a buffer, or any of many, may have more than a few bytes."""
-    return not is_number(size) or size > _FEW
+        sending = nic_time(row, size, group, options) if size > _FEW else 0.0
+        time = maximum(time, waits + sending)
+    return lane.start + time, steps, lane.start + waits
 
 
 def _levels(row: Algorithm) -> _Levels | None:
@@ -286,7 +258,7 @@ def _levels(row: Algorithm) -> _Levels | None:
     return _OVER_NODES.get(row.name) if row.pattern == "all-reduce" else None
 
 
-def _has_levels(row: Algorithm, group: Group, options: Options) -> Count:
+def _has_levels(row: Algorithm, group: Group, options: Options) -> bool:
     """Whether a group has a level inside nodes and one between them.
 
     A hierarchical all-reduce pairs each rank with one on every other node, so it needs
@@ -295,7 +267,7 @@ def _has_levels(row: Algorithm, group: Group, options: Options) -> Count:
     is_spread = group.num_nodes > 1
     if row.name != "hierarchical":
         return is_spread
-    return is_spread * (options.per_node * group.num_nodes == group.num_ranks)
+    return is_spread and options.per_node * group.num_nodes == group.num_ranks
 
 
 def _over_nodes(
@@ -318,39 +290,8 @@ def _slowdown(row: Algorithm, lane: Lane) -> Ratio:
     all of them on a ring over several; for halves that exchange halves, and so on,
     (1 - r / n) n / (n - 1) if r of n ends share a switch.
     """
-    ends, reach = lane.num_ends, minimum(lane.reach, lane.num_ends)
-    leaves = where(ends > reach, 1.0, 0.0)
+    ends, reach = lane.num_ends, min(lane.reach, lane.num_ends)
+    leaves = float(ends > reach)
     if row.name in _BY_HALVES:
-        leaves = (1 - reach / ends) * ends / maximum(ends - 1, 1)
+        leaves = (1 - reach / ends) * ends / max(ends - 1, 1)
     return 1 + leaves * (1 / lane.across - 1)
-
-
-def _with_columns(row: Algorithm, num_ranks: Count, options: Options) -> Options:
-    """Options with the columns of a torus, one for each plan."""
-    if _is_one(num_ranks) or "columns" not in row.priced:
-        return options
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
-
-    columns = [chosen(["columns"], n, options)["columns"] for n in np.ravel(num_ranks)]
-    return replace(options, columns=np.array(columns))  # type: ignore[arg-type]  # many
-
-
-def _is_possible(row: Algorithm, num_ranks: Count, options: Options) -> Count:
-    """Whether an algorithm can be done for so many ranks.
-
-    Ranks per node and columns, one for each of many plans, were made to divide them.
-    """
-    if _is_one(num_ranks):
-        return not row.allows(int(num_ranks), options)
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
-
-    if {"per_node", "columns"} & set(row.priced):
-        return True
-    counts, places = np.unique(num_ranks, return_inverse=True)
-    possible = [not row.allows(int(n), options) for n in counts]
-    return np.array(possible)[places]  # type: ignore[return-value]  # one for each plan
-
-
-def _is_one(num_ranks: object) -> bool:
-    """Whether it is the number of one plan, not an array of many."""
-    return isinstance(num_ranks, int | float)

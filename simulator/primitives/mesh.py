@@ -29,16 +29,14 @@ Where experts are whole, their ranks are e · t in a row: the strides of `expert
 Ranks sit on devices in their order, unless the stages of a replica are neighbours
 (Megatron-LM's `--use-tp-pp-dp-mapping`). Then devices are numbered tensor-innermost,
 then pipeline, then data, and `Degrees.placed` says where the groups of a stage are.
-
-Degrees may be NumPy arrays, one entry per plan, where ranks sit in their order.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from itertools import product
 from typing import NamedTuple
 
+from rehearsal.models.record import record
 from rehearsal.simulator.primitives.workload import Axis, Role
 from rehearsal.topologies.units import Count
 
@@ -55,7 +53,7 @@ class Span(NamedTuple):
     stride: Count
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Degrees:
     """How many ranks each axis of the mesh has [1].
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
+from rehearsal.models.record import record
 from rehearsal.models.work import Work
 from rehearsal.topologies.units import Bytes, Seconds
 
@@ -76,7 +77,7 @@ class Transfer(NamedTuple):
     size: Bytes
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Message:
     """One collective or transfer, seen from one of the ranks that take part.
 
@@ -109,7 +110,7 @@ class Message:
     is_compressed: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Repeat:
     """The same items `count` times in a row, such as the equal blocks of a stage.
 
@@ -125,7 +126,7 @@ class Repeat:
     phase: Phase | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class HostTask:
     """What the host does by itself, with nothing to issue.
 
@@ -163,7 +164,7 @@ class Measured:
 Leaf = Work | Message | HostTask | Measured
 
 
-@dataclass(frozen=True, slots=True)
+@record()
 class Beside:
     """A message on a stream of its own while kernels run; both end before the next.
 
@@ -179,7 +180,7 @@ class Beside:
 Item = Leaf | Beside | Repeat
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@record(eq=False)
 class Body:
     """What an op does: items back to back on one stream.
 

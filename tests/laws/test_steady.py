@@ -92,6 +92,18 @@ def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
         assert peak(short, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
 
 
+@given(long_steps(), st.booleans())
+@settings(derandomize=True, deadline=None, max_examples=25)
+def test_no_rank_that_memory_skips_is_the_fullest(one, has_pairs):
+    long, _ = one
+    if long.parallelism.schedule == "interleaved":
+        whole = arrange(long.replace({"parallelism.overlap_passes": has_pairs}))
+    else:
+        whole = arrange(long.replace({"parallelism.schedule": "1f1b"}))
+    every_rank = tuple(range(long.parallelism.pipeline))
+    assert peak(whole) == peak(whole, ranks=every_rank)
+
+
 @pytest.mark.parametrize("microbatches", [2, 40])
 def test_a_result_that_was_read_can_be_pickled(microbatches):
     result = simulate(plan(pipeline=2, data=2, microbatches=microbatches))

@@ -2,13 +2,11 @@
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.cost_models.collectives import TABLE
-from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.pricing.choice import choose, chosen_time
 from rehearsal.simulator.pricing.placement import group
@@ -115,21 +113,6 @@ def test_a_larger_message_takes_no_less(place, num_ranks, size, factor, algorith
         for one in (size, factor * size)
     )
     assert small <= large * (1 + 1e-12)  # rounding
-
-
-@pytest.mark.parametrize("algorithm", ["auto", *ALGORITHMS])
-@pytest.mark.parametrize("place", sorted(PLACES))
-def test_many_plans_at_once_are_what_each_is_alone(place, algorithm):
-    counts = [2, 4, 6, 8, 16, 32]
-    wanted = Allowed(algorithm, options=Options(per_node=2))
-    many = group(
-        "data", Degrees(1, np.array(counts), 1), CLUSTERS[place], load_profile(place)
-    )
-    together = chosen_time("all-reduce", MEGABYTE, many, wanted)
-    for count, time in zip(counts, np.broadcast_to(together, 6), strict=True):
-        ring = members(place, count)
-        alone = chosen_time("all-reduce", MEGABYTE, ring, wanted)
-        assert time == pytest.approx(alone, rel=1e-12)
 
 
 def test_what_is_not_offered_is_not_chosen():

@@ -1,6 +1,5 @@
 """Measured kernels: what was measured comes back, and between is between."""
 
-import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -57,9 +56,3 @@ def test_a_measured_product_takes_nearly_what_was_measured():
 def test_functions_that_were_not_measured_have_no_time():
     assert measured_time(memory_work("g", 1000.0, function="gelu"), TABLE) is None
     assert measured_time(memory_work("g", 1000.0), TABLE) is None
-
-
-def test_an_array_of_kernels_takes_what_each_takes():
-    rows = np.array([8.0, 100.0, 700.0])
-    times = [measured_time(product(each, 256, 256), TABLE) for each in rows]
-    assert times == pytest.approx(measured_time(product(rows, 256, 256), TABLE))

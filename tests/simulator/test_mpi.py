@@ -1,6 +1,5 @@
 """MPI's rules: which algorithm by size and ranks, in collectives and in plans."""
 
-import numpy as np
 import pytest
 
 from rehearsal.simulator.api import simulate
@@ -9,10 +8,6 @@ from rehearsal.simulator.prediction.collective_benchmark.plan import CollectiveP
 from rehearsal.simulator.prediction.collective_benchmark.result import (
     predict_collective,
 )
-from rehearsal.simulator.pricing.choice import chosen_time
-from rehearsal.simulator.pricing.placement import group
-from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.topologies.profile_file import load_profile
 from tests.laws.small_plans import table
 
 CHOICES = [  # read in the sources that `mpi.py` names
@@ -48,21 +43,6 @@ def test_algorithms_are_those_of_the_librarys_table(choice):
     }
     (part,) = predict_collective(CollectivePlan.from_mapping(tables)).parts
     assert part.algorithm == expected
-
-
-def test_many_plans_are_priced_as_each_by_itself():
-    tables = {
-        "collective": {"pattern": "all-reduce", "size": "1 MB"},
-        "cluster": cluster("open-mpi", 32, 1),
-    }
-    built = CollectivePlan.from_mapping(tables).build_cluster()
-    profile, ranks = load_profile(built.device.profile), [2, 5, 8, 16, 32]
-
-    def time(number):
-        members = group("data", Degrees(1, number, 1), built, profile)
-        return chosen_time("all-reduce", 1e5, members)
-
-    assert time(np.array(ranks)).tolist() == pytest.approx([time(n) for n in ranks])
 
 
 @pytest.mark.parametrize("topology", ["switch", "star"])

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.collective_benchmark.result import (
@@ -78,22 +76,6 @@ def test_collectives_of_plans_run_what_nccl_takes(node):
         (part,) = predict_collective(plan).parts
         assert part.algorithm == row["algorithm"], row
         assert part.protocol in {row["protocol"], "nvls"}, row
-
-
-@given(
-    st.sampled_from(sorted(NODES)),
-    st.sampled_from(["all-reduce", "all-gather", "reduce-scatter"]),
-    st.floats(1.0, 1e10),
-)
-@settings(deadline=None, max_examples=50)
-def test_many_groups_at_once_are_what_each_is_alone(node, pattern, size):
-    counts = [2, 4, 8, 64, 128, 2048]
-    together = estimates(pattern, size, communicator(place(node, np.array(counts))))
-    times = [np.broadcast_to(way.time(size), len(counts)) for way in together]
-    for position, count in enumerate(counts):
-        alone = estimates(pattern, size, communicator(place(node, count)))
-        each = [way.time(size) for way in alone]
-        assert [time[position] for time in times] == pytest.approx(each, rel=1e-12)
 
 
 @pytest.mark.parametrize(("node", "fewest"), [("h100", 5), ("b200", 6)])

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
 from rehearsal.simulator.prediction.step.job import prepare
@@ -87,18 +86,6 @@ def test_tied_embeddings_meet_over_first_and_last_stage(machine):
     assert ring(machine, "embedding", 8, 1, 4).num_ranks == 2
     assert ring(machine, "embedding", 8, 1, 1).num_ranks == 1
     assert ring(machine, "embedding", 8, 1, 4).bandwidth == 4 * 128 / 8
-
-
-@pytest.mark.parametrize("axis", ["tensor", "data", "pipeline", "embedding", "model"])
-def test_degrees_may_be_arrays(machine, axis):
-    shapes = [(1, 16, 2), (2, 4, 4), (8, 2, 2), (4, 8, 1)]
-    columns = (np.array(column, float) for column in zip(*shapes, strict=True))
-    many = group(axis, Degrees(*columns), *machine)
-    for position, shape in enumerate(shapes):
-        one = ring(machine, axis, *shape)
-        for field in ("num_ranks", "start", "hop", "bandwidth", "transfer"):
-            values = np.broadcast_to(getattr(many, field), len(shapes))
-            assert values[position] == getattr(one, field)
 
 
 def test_a_network_without_a_fit_waits_like_one_of_its_kind(machine):

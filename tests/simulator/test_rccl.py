@@ -1,6 +1,5 @@
 """RCCL's choices on AMD's GPUs: times by hand, and where trees begin."""
 
-import numpy as np
 import pytest
 
 from rehearsal import Plan
@@ -37,17 +36,6 @@ def test_long_gathers_by_hand():
     time = expected_time("all-gather", "ring", size, group(2), "cdna-3")
     by_hand = (17 + 14 * 6 + 320) * MICROSECOND + 15 / 16 * size / RATE
     assert time == pytest.approx(by_hand)
-
-
-def test_many_plans_at_once():
-    nodes = np.array([1, 2, 16])
-    for name in ("ring", "double-binary-tree"):
-        many = expected_time("all-reduce", name, 1e6, group(nodes), "cdna-3")
-        alone = [
-            expected_time("all-reduce", name, 1e6, group(int(n)), "cdna-3")
-            for n in nodes
-        ]
-        assert many == pytest.approx(alone)
 
 
 @pytest.mark.parametrize(

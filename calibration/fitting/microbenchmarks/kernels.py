@@ -86,7 +86,7 @@ def timed_alone(work: Work, rates: Achieved, burst: float) -> Any:
     unlimited = replace(
         rates.profile, sustained_efficiency=1.0, attention_sustained=0.0
     )
-    fast = formula_time(work, rates._replace(profile=unlimited))
+    fast = formula_time(work, replace(rates, profile=unlimited))
     return np.maximum(fast, formula_time(work, rates) - burst)
 
 

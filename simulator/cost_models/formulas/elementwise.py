@@ -37,16 +37,18 @@ def log2(value: float) -> float:
 
 def maximum(a: float, b: float) -> float:
     """The larger of two numbers, entry by entry."""
-    if isinstance(a, _NUMBERS) and isinstance(b, _NUMBERS):
-        return b if b > a else a  # noqa: FURB136
-    return _arrays("maximum", a, b)
+    is_larger: object = b > a
+    if is_larger is False:
+        return a
+    return b if is_larger is True else _arrays("maximum", a, b)
 
 
 def minimum(a: float, b: float) -> float:
     """The smaller of two numbers, entry by entry."""
-    if isinstance(a, _NUMBERS) and isinstance(b, _NUMBERS):
-        return b if b < a else a  # noqa: FURB136
-    return _arrays("minimum", a, b)
+    is_smaller: object = b < a
+    if is_smaller is False:
+        return a
+    return b if is_smaller is True else _arrays("minimum", a, b)
 
 
 def where(condition: float, chosen: float, otherwise: float) -> float:
@@ -90,12 +92,3 @@ def _arrays(function: str, *arguments: float) -> float:
 
     result: float = getattr(np, function)(*arguments)
     return result
-
-
-def taken(values: Sequence[float], index: float) -> float:
-    """Value at a whole number `index`, or the values at an array of them."""
-    if is_number(index):
-        return values[int(index)]
-    import numpy as np  # noqa: PLC0415 - only batches of plans need it
-
-    return np.take(values, np.asarray(index, np.int64))  # type: ignore[return-value]  # many

@@ -28,9 +28,12 @@ class Held(NamedTuple):
         return Held(count * self.parameters, count * self.experts)
 
 
+_NONE = Held()
+
+
 def added(amounts: Iterable[tuple[int, Held]]) -> dict[int, Held]:
     """Sums of parameters that go under the same stage of ZeRO."""
     total: dict[int, Held] = {}
     for zero, each in amounts:
-        total[zero] = total.get(zero, Held()).plus(each)
+        total[zero] = total.get(zero, _NONE).plus(each)
     return total

@@ -139,6 +139,8 @@ def held_by_zero(stages: tuple[LoweredStage, ...]) -> dict[int, Held]:
 
 def frozen_bytes(plan: Plan, stages: tuple[LoweredStage, ...]) -> Bytes:
     """A GPU's share of the frozen weights of some stages [B]."""
+    if not any(layer.frozen for low in stages for layer in set(low.stage.layers)):
+        return 0.0
     runs = (run for low in stages for run in low.stage.runs())
     return sum((count * frozen_shard(plan, layer) for layer, count in runs), 0.0)
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import lru_cache
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.operators import EmbeddingBag, VectorExchange
@@ -58,13 +59,16 @@ def _divided(layer: Layer, replicas: int) -> Layer:
     return replace(layer, operators=(*held, exchange, *others))
 
 
-def _tables(layer: Layer) -> list[EmbeddingBag]:
-    return [each for each in layer.operators if isinstance(each, EmbeddingBag)]
+@lru_cache(maxsize=1024)
+def _tables(layer: Layer) -> tuple[EmbeddingBag, ...]:
+    return tuple(each for each in layer.operators if isinstance(each, EmbeddingBag))
 
 
 def table_states(plan: Plan, stages: Iterable[Stage]) -> States:
     """What a device keeps of its tables, in fp32: rows of gradients, and states [B]."""
     tables = list(_held(stages))
+    if not tables:
+        return States(0, 0, 0)
     numbers = sum(table.parameters for table in tables)
     gradients = sum(
         _looked_up(plan, table) * (_ELEMENT * table.width + _INDEX) for table in tables
@@ -86,8 +90,10 @@ def table_updates(plan: Plan, stages: Iterable[Stage]) -> Iterator[Work]:
 
 def _held(stages: Iterable[Stage]) -> Iterator[EmbeddingBag]:
     """Tables on a device, whose stages have been divided."""
-    runs = (run for stage in stages for run in stage.runs())
-    return (table for layer, count in runs for table in _tables(layer) * count)
+    for stage in stages:
+        if any(map(_tables, set(stage.layers))):
+            for layer, count in stage.runs():
+                yield from _tables(layer) * count
 
 
 def _looked_up(plan: Plan, table: EmbeddingBag) -> int:

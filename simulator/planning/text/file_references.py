@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import reduce
+from functools import lru_cache, reduce
 from operator import getitem
 from pathlib import Path
 from typing import Any
@@ -14,10 +14,12 @@ from typing import Any
 from rehearsal.simulator.planning.model_source import config_file
 from rehearsal.simulator.planning.tables.aliases import canonical_key
 from rehearsal.topologies.profile_file import is_file_name, tables_of
+from rehearsal.topologies.section import Section
 from rehearsal.topologies.text_files import HeldFile, decoded, hold, read_bytes
 
 Tables = dict[str, Any]
 _Change = Callable[[str], str]
+_NAMING = ("model", "synchronization", "cluster")  # the tables that can name files
 _LARGEST = "100 MB"  # more than any reader of these files accepts
 _DEEPEST = 4  # files that name files; bounds a cycle
 
@@ -73,10 +75,21 @@ def has_files(tables: Mapping[str, Any]) -> bool:
     return bool(file_names(tables))
 
 
-def held_files(tables: Mapping[str, Any]) -> tuple[HeldFile, ...]:
-    """The files that tables name, kept readable even if they are deleted."""
+def files_of(name: str, table: object) -> tuple[str, ...]:
+    """Files that the validated table of a name names."""
+    is_naming = name in _NAMING and isinstance(table, Section)
+    return _files_of(name, table) if is_naming else ()
+
+
+@lru_cache(maxsize=64)
+def _files_of(name: str, table: Section) -> tuple[str, ...]:
+    return tuple(file_names({name: table.model_dump()}))
+
+
+def held_files(tables: Mapping[str, object]) -> tuple[HeldFile, ...]:
+    """The files that validated tables name, kept readable even if they are deleted."""
     held = []
-    for name in file_names(tables):
+    for name in [file for key in _NAMING for file in files_of(key, tables.get(key))]:
         with suppress(OSError, ValueError):
             held.append(hold(Path(config_file(name)), _LARGEST))
     return tuple(held)

@@ -15,7 +15,7 @@ arXiv:2205.05198, section 4 (activations).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import islice
@@ -33,6 +33,7 @@ from rehearsal.simulator.lowering.replicas.scheme import (
     held_states,
     scheme_of,
 )
+from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.states import (
     States,
     frozen_bytes,
@@ -41,6 +42,7 @@ from rehearsal.simulator.lowering.replicas.states import (
 from rehearsal.simulator.lowering.replicas.tables import table_states
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
+    distinct_layers,
     layers_of,
     make_share,
     stages_of,
@@ -59,6 +61,7 @@ from rehearsal.simulator.prediction.memory.walk import Moment
 from rehearsal.simulator.prediction.step.job import ScheduledPlan, in_order
 from rehearsal.simulator.prediction.step.steady import short_steps
 from rehearsal.simulator.primitives.schedules.actions import Kind, Schedule
+from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from rehearsal.topologies.units import Bytes, Count, Ratio
 
 __all__ = ["Memory", "Peak", "least", "memory", "peak", "step_peak"]
@@ -93,7 +96,7 @@ def peak(
     profile = job.pricer.profile
     algorithms = job.pricer.achieved.convolution_rates, profile.convolutions
     constants = job.profile.allocator_share, job.profile.device_overhead
-    arranged = _with_rows(job, job.rows)
+    arranged = job.with_rows(job.rows)
     passes = _Passes(job.stages, job.rows, algorithms, constants, limit, arranged)
     return _peak(passes, ranks)
 
@@ -107,19 +110,12 @@ def step_peak(
     nothing on the fullest rank, no further one does; and if few need more than the
     limit, so do all.
     """
-    base = _with_rows(base, ())
+    base = base.with_rows(())
     for less, short, _ in islice(short_steps(base), _TRIES):
         few = peak(short, limit, ranks)
         if few.parts.total > limit or few == peak(less, limit, (few.rank,)):
             return few
     return peak(in_order(base), limit, ranks)
-
-
-def _with_rows(job: ScheduledPlan, rows: Schedule) -> ScheduledPlan:
-    """A plan in some order, without the ops and prices that a job has besides."""
-    return ScheduledPlan(
-        job.plan, job.model, job.cluster, job.profile, job.pricer, job.stages, rows
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +132,7 @@ class _Passes:
     """
 
     stages: tuple[LoweredStage, ...]
-    rows: Schedule
+    rows: Schedule = field(hash=False)  # long, and few go with the same stages
     algorithms: tuple[Rates, tuple[str, ...]]
     constants: tuple[Ratio, Bytes]
     limit: Bytes
@@ -149,7 +145,7 @@ def _peak(passes: _Passes, ranks: tuple[int, ...] | None) -> Peak:
     layers = _layers(replace(passes, rows=(), limit=inf))
     most: Peak | None = None
     largest = -inf
-    for rank in ranks or range(len(job.rows)):
+    for rank in ranks or layers.candidates:
         rank_peak = _rank_peak(job, rank, layers)
         if (total := rank_peak.parts.total) > largest:
             most, largest = rank_peak, total
@@ -165,26 +161,44 @@ class _Layers(NamedTuple):
     Fields:
         stretches: that passes are made of.
         held: by each rank.
+        candidates: ranks that may be the fullest.
     """
 
     stretches: Stretches
     held: tuple[_Held, ...]
+    candidates: Sequence[int]
 
 
 @lru_cache(maxsize=64)
 def _layers(passes: _Passes) -> _Layers:
     job = passes.job
     scheme = scheme_of(job.plan)
-    known: dict[tuple[tuple[Layer, ...], ...], _Held] = {}
-    held = []
+    first: dict[tuple[tuple[Layer, ...], ...], int] = {}  # rank with these layers
+    held: list[_Held] = []
     for rank in range(job.plan.parallelism.pipeline):
         mine = stages_of(job.stages, rank)
-        layers = layers_of(mine)
-        if layers not in known:
-            known[layers] = _held_by(job.plan, scheme, mine)
-        held.append(_Held(mine, *known[layers][1:]))
+        alike = first.setdefault(layers_of(mine), rank)
+        if alike == rank:
+            held.append(_held_by(job.plan, scheme, mine))
+        else:
+            held.append(_Held(mine, *held[alike][1:]))
     stretches = Stretches.of(job.plan, scheme, job.stages, _workspaces(job))
-    return _Layers(stretches, tuple(held))
+    is_falling = _later_ranks_need_less(job.plan, stretches)
+    ranks = first.values() if is_falling else range(len(held))
+    return _Layers(stretches, tuple(held), tuple(ranks))
+
+
+def _later_ranks_need_less(plan: Plan, stretches: Stretches) -> bool:
+    """Whether no rank needs more than an earlier one with the same layers.
+
+    That holds if ranks differ only in how far their forward passes run ahead, a forward
+    pass only allocates, a backward pass only frees, and buffers do not depend on that.
+    """
+    return (
+        SCHEDULES[plan.parallelism.schedule].differs_in_warm_up
+        and sharding_of(plan) is None
+        and not (stretches.new or stretches.early or stretches.outputs)
+    )
 
 
 def least(job: ScheduledPlan, ranks: tuple[int, ...] | None = None) -> Bytes:
@@ -304,11 +318,10 @@ def _with_live_tensors(job: ScheduledPlan, layers: _Layers, held: Peak) -> Peak:
 
 def _workspaces(job: ScheduledPlan) -> dict[tuple[Layer, Kind], Bytes]:
     """Largest workspace of each layer's convolutions, by kind of pass."""
-    usual, mesh = make_share(job.plan), job.plan.parallelism
+    mesh = job.plan.parallelism
     workspaces: dict[tuple[Layer, Kind], Bytes] = {}
-    for layer in {layer for low in job.stages for layer in low.stage.layers}:
-        if not any(isinstance(each, Convolution) for each in layer.operators):
-            continue
+    for layer in filter(_has_convolutions, distinct_layers(job.stages)):
+        usual = make_share(job.plan)
         recompute = layer_settings(mesh, layer).recompute
         is_again = layer.role == "block" and recompute == "full"
         for direction, work in _convolutions(layer, layer_share(mesh, layer, usual)):
@@ -317,6 +330,11 @@ def _workspaces(job: ScheduledPlan) -> dict[tuple[Layer, Kind], Bytes]:
             for kind in _passes(direction, is_repeated=is_again):
                 workspaces[layer, kind] = max(workspaces.get((layer, kind), 0.0), size)
     return workspaces
+
+
+@lru_cache(maxsize=1024)
+def _has_convolutions(layer: Layer) -> bool:
+    return any(isinstance(each, Convolution) for each in layer.operators)
 
 
 def _convolutions(layer: Layer, share: Share) -> Iterator[tuple[Kind, Work]]:

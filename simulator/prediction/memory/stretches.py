@@ -25,7 +25,11 @@ from rehearsal.simulator.lowering.early_recomputation import is_first_kept
 from rehearsal.simulator.lowering.layers.shares import layer_share
 from rehearsal.simulator.lowering.replicas.scheme import Scheme
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
-from rehearsal.simulator.lowering.stage_work import LoweredStage, make_share
+from rehearsal.simulator.lowering.stage_work import (
+    LoweredStage,
+    distinct_layers,
+    make_share,
+)
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.logits import loss_setup
@@ -48,7 +52,7 @@ def plan_needs(
         recompute: instead of what the plan says of each layer.
     """
     share, mesh = make_share(plan), plan.parallelism
-    layers = {layer for low in stages for layer in low.stage.layers}
+    layers = distinct_layers(stages)
     loss = loss_setup(plan)
     settings = {layer: layer_settings(mesh, layer) for layer in layers}
     needs = {

@@ -63,6 +63,18 @@ class ScheduledPlan:
     stages: tuple[LoweredStage, ...]
     rows: Schedule
 
+    def with_rows(self, rows: Schedule) -> ScheduledPlan:
+        """The same stages in some order, without the ops and prices of a job."""
+        return ScheduledPlan(
+            self.plan,
+            self.model,
+            self.cluster,
+            self.profile,
+            self.pricer,
+            self.stages,
+            rows,
+        )
+
     @property
     def layers_per_stage(self) -> list[int]:
         """Blocks of each virtual stage in forward order, without embedding and head."""
@@ -225,6 +237,7 @@ def make_pricer(plan: Plan, cluster: Cluster, profile: Profile) -> Pricer:
         maps_host=profile.maps_host if is_eager else 1.0,
         sustained_efficiency=_sustained_efficiency(plan, profile),
     )
+    passes = max(plan.num_microbatches, 1)  # none where a batch looks at other splits
     pricer = Pricer(
         cluster=cluster,
         profile=profile,
@@ -234,9 +247,9 @@ def make_pricer(plan: Plan, cluster: Cluster, profile: Profile) -> Pricer:
         algorithm=plan.synchronization.algorithm,
         kernels=None if plan.cluster.cores else profile.kernels.get(precision),
         servers=plan_servers(plan, cluster, profile),
+        lateness=plan_lateness(plan, profile, passes),
     )
-    passes = max(plan.num_microbatches, 1)  # none where a batch looks at other splits
-    return replace(paced(plan, pricer), lateness=plan_lateness(plan, profile, passes))
+    return paced(plan, pricer)
 
 
 def _sustained_efficiency(plan: Plan, profile: Profile) -> Ratio:

@@ -142,10 +142,8 @@ def short_steps(
     """
     plan = base.plan
     for few, size in _numbers(plan):
-        less, short = (
-            replace(base, rows=rows_of(plan, microbatches=size * number))
-            for number in (few, few + 1)
-        )
+        less = base.with_rows(rows_of(plan, microbatches=size * few))
+        short = base.with_rows(rows_of(plan, microbatches=size * (few + 1)))
         yield less, short, plan.num_microbatches // size - few - 1
 
 

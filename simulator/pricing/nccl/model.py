@@ -3,8 +3,7 @@
     t = λ + S / B
 
 S is the buffer of an all-reduce, and all blocks of an all-gather or reduce-scatter. A
-node is an NVLink domain: a rack of GB200 NVL72 is one. Degrees may be NumPy arrays, one
-entry a plan.
+node is an NVLink domain: a rack of GB200 NVL72 is one.
 
 Source: NVIDIA/nccl v2.30.7 (73cf1122), src/graph/tuning.cc; `constants.py` has its
 numbers, and tests/simulator/test_nccl.py the choices of 200 collectives.
@@ -15,17 +14,10 @@ Limits: collectives that run by themselves; no environment variables, no tuner p
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import floor, log2
 from typing import NamedTuple
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    floor,
-    log2,
-    maximum,
-    minimum,
-    taken,
-    where,
-)
 from rehearsal.simulator.pricing.nccl import constants
 from rehearsal.simulator.pricing.nccl.constants import (
     CAPS,
@@ -98,9 +90,9 @@ class Communicator(NamedTuple):
         return floor(log2(self.num_nodes))
 
     @property
-    def span(self) -> Count:
+    def span(self) -> int:
         """Place in tables of one, two and more nodes [1]."""
-        return minimum(self.num_nodes, 3) - 1
+        return min(int(self.num_nodes), 3) - 1
 
 
 class Estimate(NamedTuple):
@@ -131,13 +123,13 @@ class Estimate(NamedTuple):
     def time(self, size: Bytes) -> Seconds:
         """Return λ + S / (f B); for ever where it is not open."""
         sending = size / (self.bandwidth * self._share(size))
-        return where(self.is_open, self.latency + sending, constants.NEVER)
+        return self.latency + sending if self.is_open else constants.NEVER
 
     def sending(self, size: Bytes) -> Seconds:
         """Return S / (f B) with f between its steps, so that more takes no less."""
         if not self.shares:
             return size / self.bandwidth
-        place = log2(maximum(size, _FIRST_SHARE) / _FIRST_SHARE)
+        place = log2(max(size, _FIRST_SHARE) / _FIRST_SHARE)
         below, over = self._share(size), self._share(2 * size)
         share = below + (place - floor(place)) * (over - below)
         return size / (self.bandwidth * share)
@@ -145,9 +137,9 @@ class Estimate(NamedTuple):
     def _share(self, size: Bytes) -> Ratio:
         if not self.shares:
             return 1.0
-        place = floor(log2(maximum(size, 1) / _FIRST_SHARE))
-        is_listed = (place >= 0) * (place < len(self.shares)) * self.is_shared
-        return where(is_listed, taken(self.shares, where(is_listed, place, 0)), 1.0)
+        place = floor(log2(max(size, 1) / _FIRST_SHARE))
+        is_listed = self.is_shared and 0 <= place < len(self.shares)
+        return self.shares[place] if is_listed else 1.0
 
 
 def estimates(pattern: Pattern, size: Bytes, group: Communicator) -> Iterator[Estimate]:
@@ -178,7 +170,7 @@ def known_size(size: Bytes, group: Communicator) -> Bytes:
     They only ask whether pieces of a ring are large.
     """
     is_large = size >= _LEAST_PIECE * group.executed * group.num_ranks
-    return where(is_large, constants.NEVER, 0.0)
+    return constants.NEVER if is_large else 0.0
 
 
 def _ring(
@@ -186,24 +178,24 @@ def _ring(
 ) -> Estimate:
     """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
     passes, ranks, nodes = PASSES[pattern], group.num_ranks, group.num_nodes
-    step, is_spread = RING[protocol], where(nodes > 1, 1, 0)
+    step, is_spread = RING[protocol], nodes > 1
     rate = total = _total(group.ring, group)
     message = constants.POSTING * (1 + group.is_amd) * is_spread
     posting = constants.POSTED[protocol] * message
     if protocol == "ll":
-        rate = minimum(_most_ll(group), total / 2)
+        rate = min(_most_ll(group), total / 2)
     elif protocol == "ll128":
         most = group.ring.number * CAPS[group.generation].ring_ll128
-        rate = minimum(0.92 * total, most)
-    inside = (ranks - nodes) * maximum(_inside(step, group), posting)
+        rate = min(0.92 * total, most)
+    inside = (ranks - nodes) * max(_inside(step, group), posting)
     # Nothing hides a network's latency where each node has one rank.
-    alone = where(group.per_node == 1, TREE[protocol].network, step.network)
+    alone = TREE[protocol].network if group.per_node == 1 else step.network
     crossings = passes * (nodes - 1)
     waits = passes * inside + crossings * alone
     plugged = _plugged(crossings, protocol, group)
     if protocol == "simple" and pattern == "all-reduce":
         is_large = size >= _LEAST_PIECE * group.executed * ranks
-        slower = where(is_large * is_spread, constants.RING_WAITS[group.generation], 1)
+        slower = constants.RING_WAITS[group.generation] if is_large and is_spread else 1
         waits, plugged = slower * waits, slower * plugged
     bandwidth = rate * ranks / (passes * (ranks - 1))
     return Estimate(
@@ -221,16 +213,14 @@ def _tree(group: Communicator, protocol: Protocol) -> Estimate:
     """λ = α₀ + 2 [(g - 1) αᵢ + k αₑ], B = β f(S) / 2: a chain in each node."""
     step, caps = TREE[protocol], CAPS[group.generation]
     count, is_spread = group.tree.number, group.num_nodes > 1
-    rate = minimum(
-        0.92 * _total(group.tree, group), count * taken(caps.tree, group.span)
-    )
+    rate = min(0.92 * _total(group.tree, group), count * caps.tree[group.span])
     match protocol:
         case "ll":
-            rate = minimum(rate / 3.8, _most_ll(group))
+            rate = min(rate / 3.8, _most_ll(group))
         case "ll128":
-            share = where(is_spread, 15 / 16, 7 / 9)
-            rate = minimum(share * rate, count * taken(caps.tree_ll128, group.span))
-    rate = rate * where(is_spread * group.has_own_adapters, _OWN_ADAPTERS, 1)
+            share = 15 / 16 if is_spread else 7 / 9
+            rate = min(share * rate, count * caps.tree_ll128[group.span])
+    rate = rate * (_OWN_ADAPTERS if is_spread and group.has_own_adapters else 1)
     inside = (group.per_node - 1) * _inside(step, group)
     waits = 2 * (inside + group.levels * step.network)
     plugged = _plugged(2 * group.levels, protocol, group)
@@ -255,9 +245,9 @@ def _switches(pattern: Pattern, group: Communicator, adding: Channels) -> Estima
     if pattern != "all-reduce":
         rate = rate * (group.per_node - 1) / group.per_node
         is_open = is_open * (ranks <= constants.MOST_GATHERED)
-    bandwidth = count * minimum(rate, adding.between) * ranks / (passes * (ranks - 1))
+    bandwidth = count * min(rate, adding.between) * ranks / (passes * (ranks - 1))
     return Estimate(
-        "in-network", "simple", constants.NVLS, maximum(bandwidth, 1), is_open=is_open
+        "in-network", "simple", constants.NVLS, max(bandwidth, 1), is_open=is_open
     )
 
 
@@ -265,8 +255,8 @@ def _switch_tree(group: Communicator, adding: Channels) -> Estimate:
     """NVLS tree: switches add inside nodes, a tree between them."""
     caps, count, ranks = CAPS[group.generation], adding.number, group.num_ranks
     inside = 2 * caps.nvls * adding.inside * (count - 1) / count
-    between = where(group.num_nodes == 2, 2, 1) * adding.between
-    rate = minimum(minimum(inside, between), taken(caps.nvls_tree, group.span))
+    between = (2 if group.num_nodes == 2 else 1) * adding.between
+    rate = min(inside, between, caps.nvls_tree[group.span])
     waits = 2 * group.levels * constants.NVLS_NETWORK
     plugged = _plugged(2 * group.levels, "simple", group)
     bandwidth = count * rate * ranks / (2 * (ranks - 1))
@@ -274,7 +264,7 @@ def _switch_tree(group: Communicator, adding: Channels) -> Estimate:
         "nvls-tree",
         "simple",
         constants.NVLS + waits + plugged,
-        maximum(bandwidth, 1),
+        max(bandwidth, 1),
         2 * group.levels,
         TREE_SHARES["simple"] if group.generation == "blackwell" else (),
         count <= constants.LARGEST_BOARD,
@@ -307,7 +297,7 @@ def _plugged(steps: Count, protocol: Protocol, group: Communicator) -> Seconds:
 
 def _total(channels: Channels, group: Communicator) -> BytesPerSecond:
     """Return c b: over more than two nodes the rate between them counts."""
-    rate = where(group.num_nodes <= 2, channels.inside, channels.between)
+    rate = channels.inside if group.num_nodes <= 2 else channels.between
     return channels.number * rate
 
 
@@ -318,7 +308,7 @@ def _inside(step: Latencies, group: Communicator) -> Seconds:
 def _most_ll(group: Communicator) -> BytesPerSecond:
     """Return the cap of LL: of the GPUs in one node, of the hosts over several."""
     between = constants.LL_BETWEEN_AMD if group.is_amd else constants.LL_BETWEEN
-    return taken((CAPS[group.generation].ll, *between), group.span)
+    return (CAPS[group.generation].ll, *between)[group.span]
 
 
 def _fewest(group: Communicator) -> Count:
@@ -329,4 +319,4 @@ def _has_protocol(protocol: Protocol, group: Communicator) -> Count:
     """Whether a group has a protocol: LL128 is for NVLink and adapters beside it."""
     if protocol != "ll128":
         return 1
-    return group.has_nvlink * where(group.num_nodes > 1, group.has_direct, 1)
+    return group.has_nvlink * (group.has_direct if group.num_nodes > 1 else 1)

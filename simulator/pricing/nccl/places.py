@@ -7,7 +7,6 @@ chooses is its own (`rccl.py`); the times are those of NCCL on A100.
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_number,
     maximum,
     minimum,
 )
@@ -102,7 +101,7 @@ def place_of(
         rccl=AMD.get(cluster.device.architecture),
         is_amd=has_amd_hosts(cluster),
     )
-    if is_number(num_nodes) and num_nodes == 1:
+    if num_nodes == 1:
         return place
     rated, slower, moved = _between(cluster.network, adapters, carried)
     return place._replace(

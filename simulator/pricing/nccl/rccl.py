@@ -17,21 +17,13 @@ over xGMI, which its newest code has for some sizes, are left out.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import reduce
+from math import floor, log2
 from typing import Literal, NamedTuple, get_args
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    floor,
-    log2,
-    maximum,
-    minimum,
-    taken,
-    where,
-)
 from rehearsal.simulator.pricing.nccl.constants import MICROSECOND, NEVER, POSTING
 from rehearsal.simulator.pricing.nccl.model import PASSES, Communicator
-from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
+from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 Architecture = Literal["cdna-2", "cdna-3", "cdna-4"]
 
@@ -170,9 +162,9 @@ def expected_time(
     """
     tuning = _TUNINGS[architecture]
     if algorithm == "ring":
-        return reduce(minimum, _rings(pattern, size, group, tuning.ring))
+        return min(_rings(pattern, size, group, tuning.ring))
     if algorithm == "double-binary-tree":
-        return reduce(minimum, _trees(size, group, tuning))
+        return min(_trees(size, group, tuning))
     return NEVER
 
 
@@ -183,10 +175,10 @@ def _rings(
     passes, ranks, nodes = PASSES[pattern], group.num_ranks, group.num_nodes
     rate = _rate(group) * ranks / (passes * (ranks - 1))
     for place, base in enumerate(_BASES):
-        posting = _POSTING[place] * POSTING / MICROSECOND * where(nodes > 1, 1, 0)
-        inside = (ranks - nodes) * maximum(steps.inside[place], posting)
+        posting = _POSTING[place] * POSTING / MICROSECOND * (nodes > 1)
+        inside = (ranks - nodes) * max(steps.inside[place], posting)
         waits = passes * (inside + (nodes - 1) * steps.between[place])
-        share = where(nodes > 1, _share(steps.shares[place], size), 1)
+        share = _share(steps.shares[place], size) if nodes > 1 else 1
         sent = size / (rate * _width(steps, place, group) * share)
         yield MICROSECOND * (base + waits) + sent
 
@@ -203,22 +195,21 @@ def _trees(size: Bytes, group: Communicator, tuning: Tuning) -> Iterator[Seconds
         )
         is_simple = place == len(_BASES) - 1
         is_open = tuning.has_simple_tree or not is_simple
-        yield time if is_open else where(nodes > 1, time, NEVER)
+        yield time if is_open or nodes > 1 else NEVER
 
 
 def _rate(group: Communicator) -> float:
     """Rate of all channels, c b [B/s]."""
     channels = group.ring
-    return channels.number * where(
-        group.num_nodes > 1, channels.between, channels.inside
+    return channels.number * (
+        channels.between if group.num_nodes > 1 else channels.inside
     )
 
 
 def _width(steps: Steps, place: int, group: Communicator) -> Ratio:
-    return where(group.num_nodes > 2, steps.many[place], steps.few[place])
+    return steps.many[place] if group.num_nodes > 2 else steps.few[place]
 
 
 def _share(shares: tuple[Ratio, ...], size: Bytes) -> Ratio:
-    place = floor(log2(maximum(size, _FIRST) / _FIRST))
-    last: Count = len(shares) - 1
-    return taken(shares, minimum(place, last))
+    place = floor(log2(max(size, _FIRST) / _FIRST))
+    return shares[min(place, len(shares) - 1)]

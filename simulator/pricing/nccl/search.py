@@ -11,14 +11,9 @@ Limits: equal nodes, whose adapters are as near to one GPU as to another.
 
 from __future__ import annotations
 
+from math import floor
 from typing import NamedTuple
 
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    floor,
-    maximum,
-    minimum,
-    where,
-)
 from rehearsal.simulator.pricing.nccl.constants import (
     DOMAINS,
     LARGEST_BOARD,
@@ -95,14 +90,14 @@ def lasting(estimate: Estimate, size: Bytes, place: Place) -> Seconds:
     Source: an 8 B ring collective on 2 x 8 A100 takes 93 us, where NCCL's tuner
         expects 68 us (NVIDIA/nccl, issue 812).
     """
-    sending = estimate.sending(size) * where(place.num_nodes > 1, place.slower, 1)
+    sending = estimate.sending(size) * (place.slower if place.num_nodes > 1 else 1)
     longer = estimate.crossings * place.moved
     if place.long_latency and estimate.protocol != "ll":  # whose messages are short
-        longer = maximum(longer, estimate.crossings * place.long_latency)
+        longer = max(longer, estimate.crossings * place.long_latency)
     if place.plugin_latency and estimate.protocol == "simple":
-        longer = maximum(longer, estimate.plugged)
+        longer = max(longer, estimate.plugged)
     waits = place.waits * (estimate.latency - estimate.plugged) + longer
-    return where(estimate.is_open, maximum(waits, 0) + sending, NEVER)
+    return max(waits, 0) + sending if estimate.is_open else NEVER
 
 
 def communicator(place: Place) -> Communicator:
@@ -113,17 +108,17 @@ def communicator(place: Place) -> Communicator:
     fabric, network = _FABRIC * place.fabric, NETWORK * place.network
     # On boards whose switches add, each GPU has an adapter on a PCIe switch of its own.
     # A ring through a node leaves it by another GPU, one hop before it would close.
-    through = fabric * per_node / maximum(per_node - 1, 1)
-    is_narrow = is_spread * (network < through)
-    adapters = maximum(1, floor(place.adapters))
-    count = where(is_narrow, adapters, domain.channels)
-    between = minimum(through, network) / count
-    ring = where(is_spread, between, fabric / count)
+    through = fabric * per_node / max(per_node - 1, 1)
+    is_narrow = is_spread and network < through
+    adapters = max(1, floor(place.adapters))
+    count = adapters if is_narrow else domain.channels
+    between = min(through, network) / count
+    ring = between if is_spread else fabric / count
     # The chains of a tree carry what goes up and what comes down.
-    widest = maximum(fabric / count, between)
+    widest = max(fabric / count, between)
     if not place.has_nvlink:
         widest = _SLOT * place.fabric / count
-    tree = where(is_spread, minimum(2 * between, widest), ring)
+    tree = min(2 * between, widest) if is_spread else ring
     is_rack = place.num_ranks / place.num_nodes > LARGEST_BOARD
     return Communicator(
         generation=place.generation,
@@ -134,9 +129,9 @@ def communicator(place: Place) -> Communicator:
         has_own_adapters=(place.adapters >= per_node) * (domain.adding > 0),
         is_amd=place.is_amd,
         ring=Channels(count, ring, ring),
-        tree=Channels(count, tree, minimum(tree, ring)),
+        tree=Channels(count, tree, min(tree, ring)),
         adding=_adding(place, network, is_rack) if place.has_nvlink else None,
-        executed=minimum(2 * count, _MOST_EXECUTED),
+        executed=min(2 * count, _MOST_EXECUTED),
         plugin_latency=place.plugin_latency,
     )
 
@@ -147,8 +142,8 @@ def _adding(place: Place, network: BytesPerSecond, is_rack: Count) -> Channels |
     if not board.adding:
         return None
     count, inside, between = (
-        where(is_rack, getattr(RACK, name), getattr(board, name))
+        (getattr(RACK, name) if is_rack else getattr(board, name))
         for name in ("adding", "inside", "between")
     )
-    reached = where(place.num_nodes > 1, minimum(between, network / count), between)
-    return Channels(count, minimum(inside, reached), reached)
+    reached = min(between, network / count) if place.num_nodes > 1 else between
+    return Channels(count, min(inside, reached), reached)

@@ -80,6 +80,9 @@ class NamedSchedule:
         pairs: of passes in its rows that may run as one; None if none may.
         is_paired: whether those do, unless a plan says otherwise.
         rounds: of p; None where passes do not come in rounds.
+        differs_in_warm_up: whether all ranks run their forward passes in the same
+            order, and their backward passes too, and each begins with no more forward
+            passes than the rank before.
     """
 
     rows: Callable[[Shape], Schedule]
@@ -90,6 +93,7 @@ class NamedSchedule:
     pairs: Callable[[Schedule], Pairs] | None = None
     is_paired: bool = False
     rounds: Callable[[int], Rounds] | None = None
+    differs_in_warm_up: bool = False
 
 
 def schedule(  # noqa: PLR0913 - the fields of a shape
@@ -187,6 +191,7 @@ SCHEDULES: dict[str, NamedSchedule] = {
         has_parts=False,
         pairs=of_one_rank,
         rounds=lambda pipeline: Rounds(1, pipeline),
+        differs_in_warm_up=True,
     ),
     "interleaved": NamedSchedule(
         rows=_rank_by_rank(
@@ -204,6 +209,7 @@ SCHEDULES: dict[str, NamedSchedule] = {
         has_parts=False,
         pairs=of_interleaving,
         rounds=lambda pipeline: Rounds(pipeline, 2 * pipeline),
+        differs_in_warm_up=True,
     ),
     "zb-h1": NamedSchedule(
         rows=_rank_by_rank(
