@@ -208,6 +208,10 @@ def _bundles(network: Network, failed: tuple[int, ...]) -> _Bundles:
     assert network.layout is not None
     faulty = np.array([*failed, *network.slowed], np.int64)
     representative = network.layout.representatives(faulty)
+    unequal = np.flatnonzero(network.bandwidth != network.bandwidth[representative])
+    if len(unequal):  # a caller has replaced the bandwidths
+        faulty = np.union1d(faulty, unequal)
+        representative = network.layout.representatives(faulty)
     latency = sums(representative, network.latency, network.num_links)
     size = np.bincount(representative, minlength=network.num_links)
     return _Bundles(faulty, representative, size, latency)
@@ -227,8 +231,11 @@ def _computed(network: Network, request: Request, bundles: _Bundles) -> Routes:
     for block in blocks:
         place = start[block.pair, None] + np.arange(len(block.fraction))
         link[place], fraction[place] = block.link, block.fraction
+        hops = delays[block.link]
+        if (hops == hops[0]).all():
+            hops = hops[:1]
         # Sorted, so that rounding does not depend on the direction of the route.
-        latency[block.pair] = np.sort(delays[block.link[0]] * block.fraction).sum()
+        latency[block.pair] = np.sort(hops * block.fraction).sum(axis=1)
     return Routes(start, link, fraction, latency)
 
 

@@ -150,3 +150,23 @@ def test_hashed_paths_on_rails_load_the_spines_as_split_paths_do_on_average():
     uplinks = slice(4 * network.num_hosts, None)
     assert hashed[uplinks].sum() == pytest.approx(split[uplinks].sum(), rel=0.02)
     assert hashed[uplinks].max() > split[uplinks].max()
+
+
+@pytest.mark.parametrize("seed", range(14))
+def test_computed_routes_follow_replaced_latencies_and_bandwidths(seed):
+    network, rng = random_network(seed)
+    factors = rng.uniform(0.5, 2.0, (2, network.num_links))
+    network = replace(
+        network,
+        bandwidth=network.bandwidth * factors[0],
+        latency=network.latency * factors[1],
+    )
+    pairs = all_pairs(network)
+    every = routes(network, pairs)
+    pair = np.repeat(np.arange(len(pairs)), np.diff(every.start))
+    delays = every.fraction * network.latency[every.link]
+    expected = np.bincount(pair, delays, len(pairs))
+    np.testing.assert_allclose(every.latency, expected, 1e-13)
+    np.testing.assert_allclose(routes(network, pairs, bundled=True).latency, expected)
+    representative = Wiring(network=network).representative
+    np.testing.assert_array_equal(network.bandwidth[representative], network.bandwidth)
