@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
+from itertools import count
 
 from measuring import Sample, interleaved, ratios, spread, timed
 
@@ -20,6 +21,7 @@ from rehearsal.simulator.prediction.collective_benchmark.result import (
 
 SIZES = ("64 MiB", "64 kB")
 GOAL = 3  # times as long as one ring
+_SEEDS = count()
 
 
 def main() -> None:
@@ -59,7 +61,8 @@ def predicted(algorithm: str, size: str, hosts: int) -> Callable[[], Sample]:
     )
 
     def run() -> float:
-        predict_collective(plan)
+        # A new graph each time: its routes and ring orders are cached.
+        predict_collective(plan.replace({"cluster.network.seed": next(_SEEDS)}))
         return 1
 
     return lambda: timed(run)

@@ -27,6 +27,7 @@ from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
+import numpy as np
 import simpy
 from measuring import Sample, compiled, interleaved, ratios, spread, timed
 from numpy.typing import ArrayLike
@@ -37,7 +38,7 @@ from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork, Router, Traffic
 from rehearsal.topologies.graphs import Routes, build
-from rehearsal.topologies.graphs.arrays import Floats
+from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.graphs.wiring import Wiring, usual_paths
 
 SIZE, LATENCY, BANDWIDTH = 2.0**30, 5e-7, 50 * 2.0**30
@@ -66,8 +67,14 @@ class Given:
         """Bandwidth of every link."""
         return self.router.bandwidth
 
-    def routes(self, _: ArrayLike) -> Routes:
+    @property
+    def representative(self) -> Integers:
+        """Every link represents itself."""
+        return np.arange(len(self.bandwidth))
+
+    def routes(self, _: ArrayLike, *, bundled: bool = False) -> Routes:
         """The one set of routes there is."""
+        del bundled
         return self.found
 
     def link_name(self, link: int) -> str:

@@ -1,0 +1,27 @@
+"""The benchmarks of the network and the engines still run; nothing here is timed."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+BENCHMARKS = Path(__file__).parents[1] / "benchmarks"
+SMALL_RUNS = {
+    "choosing": ("--repeats 1 --hosts 16", "auto / ring"),
+    "collectives": ("--repeats 1 --ranks 8", "ring of 8"),
+    "fluid": ("--repeats 1 --flows 50 --ports 4", "round ÷ product"),
+    "new_layouts": ("--repeats 1", "interleaved"),
+    "unlike_links": ("--repeats 1 --ranks 16", "random of 16"),
+    "variant_estimates": ("--plans 1", "error: median"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SMALL_RUNS)
+def test_a_benchmark_runs_to_its_end(name):
+    arguments, expected = SMALL_RUNS[name]
+    command = [sys.executable, str(BENCHMARKS / f"{name}.py"), *arguments.split()]
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert done.returncode == 0, done.stderr
+    assert expected in done.stdout
