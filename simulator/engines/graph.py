@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from operator import add, mul
+from operator import add
 from typing import NamedTuple
 
 from rehearsal.simulator.engines.order import Run, order_of
@@ -167,8 +167,7 @@ def make_pace(
     wiring = order.dependencies
     if not slowdown and cores == inf:
         return None
-    shares = order.by_op([_slowed_share(price) for price in prices])
-    kernels = list(map(mul, shares, wiring.is_compute))
+    kernels = order.by_kernel([_slowed_share(price) for price in prices])
     return Pace(
         slowdown, kernels, order.is_message, cores, wiring.is_in_turn, wiring.runs
     )

@@ -6,11 +6,11 @@ alike: what waits for what is then kept by all that says it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import itemgetter
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from rehearsal.simulator.primitives.workload import (
@@ -22,6 +22,7 @@ from rehearsal.simulator.primitives.workload import (
 )
 
 T = TypeVar("T")
+_Lookup = Callable[[Sequence[Any]], Sequence[Any]]
 
 _COPIED = frozenset({"push", "pull"})
 _LONGEST = 20_000  # ops of a step that is worth its memory until another comes
@@ -65,6 +66,13 @@ class Run(NamedTuple):
     behind: int | None
 
 
+class _Lookups(NamedTuple):
+    """Pick the value of each op's body; `of_kernels` the last one for a message."""
+
+    of_ops: _Lookup
+    of_kernels: _Lookup
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Order:
     """Dependencies of a workload's ops, and what they do.
@@ -75,22 +83,28 @@ class Order:
         is_message: whether op i would slow kernels of its ranks; pushes and pulls do
             not, which engines copy and no kernels do.
         dependencies: of the ops.
+        lookups: of their values among those of bodies.
     """
 
     bodies: tuple[Body, ...]
     places: Sequence[int]
     is_message: list[bool]
     dependencies: Dependencies
+    lookups: _Lookups
 
     def by_op(self, values: Sequence[T]) -> list[T]:
         """The value of each op, given that of each body."""
-        if len(self.places) == 1:  # `itemgetter` would return no tuple
-            return list(values)
-        return list(itemgetter(*self.places)(values))
+        return list(self.lookups.of_ops(values))
+
+    def by_kernel(self, values: Sequence[float]) -> list[float]:
+        """The same for ops on the stream of kernels, and 0 for all others."""
+        return list(self.lookups.of_kernels([*values, 0.0]))
 
 
 _KNOWN: WeakKeyDictionary[Workload, Order] = WeakKeyDictionary()
-_KNOWN_DEPENDENCIES: WeakKeyDictionary[Outline, Dependencies] = WeakKeyDictionary()
+_KNOWN_OUTLINES: WeakKeyDictionary[Outline, tuple[Dependencies, _Lookups]] = (
+    WeakKeyDictionary()
+)
 
 
 def order_of(workload: Workload) -> Order:
@@ -103,18 +117,29 @@ def order_of(workload: Workload) -> Order:
 
 def _new_order(workload: Workload) -> Order:
     outline = workload.outline
-    dependencies = _KNOWN_DEPENDENCIES.get(outline)
-    if dependencies is None:
+    if outline not in _KNOWN_OUTLINES:
         is_long = len(outline.places) > _LONGEST
         find = _dependencies.__wrapped__ if is_long else _dependencies
         columns = outline.ranks, outline.streams, outline.after, outline.host_waits
-        dependencies = find(len(workload.roles), *columns)
-        _KNOWN_DEPENDENCIES[outline] = dependencies
+        found = find(len(workload.roles), *columns)
+        pairs = zip(outline.places, found.is_compute, strict=True)
+        kernels = [place if is_kernel else -1 for place, is_kernel in pairs]
+        _KNOWN_OUTLINES[outline] = (
+            found,
+            _Lookups(_lookup(outline.places), _lookup(kernels)),
+        )
+    dependencies, lookups = _KNOWN_OUTLINES[outline]
     is_message = dependencies.is_sent
     if copied := _copied(workload.bodies):
-        pairs = zip(is_message, outline.places, strict=True)
-        is_message = [is_sent and place not in copied for is_sent, place in pairs]
-    return Order(workload.bodies, outline.places, is_message, dependencies)
+        sent = zip(is_message, outline.places, strict=True)
+        is_message = [is_sent and place not in copied for is_sent, place in sent]
+    return Order(workload.bodies, outline.places, is_message, dependencies, lookups)
+
+
+def _lookup(places: Sequence[int]) -> _Lookup:
+    if len(places) == 1:  # `itemgetter` would return no tuple
+        return lambda values: [values[places[0]]]
+    return itemgetter(*places)
 
 
 @lru_cache(maxsize=64)

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
+from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.overlapped_passes import (
@@ -48,6 +49,7 @@ class Step(NamedTuple):
         pairs: passes that run as one.
         is_plain: whether no passes run as one, and no replicas divide neurons.
         sends: the items of sends so far, by ranks, direction and the layer that sends.
+        sizes: of what each such layer sends [B].
     """
 
     plan: Plan
@@ -57,13 +59,14 @@ class Step(NamedTuple):
     pairs: Pairs
     is_plain: bool
     sends: dict[Hashable, tuple[Item, ...]]
+    sizes: dict[Layer, Bytes]
 
 
 def make_step(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule) -> Step:
     """A step in the order of a schedule."""
     pairs = pairs_of(plan, rows)
     is_plain = not pairs and not any(low.portions for low in stages)
-    return Step(plan, stages, rows, links_of(rows), pairs, is_plain, {})
+    return Step(plan, stages, rows, links_of(rows), pairs, is_plain, {}, {})
 
 
 class Passes(Protocol):
@@ -157,10 +160,10 @@ class _Program(NamedTuple):
         """Emit a slice of the rank's row; return what the next pass waits for."""
         step, links = self.step, self.step.links
         bodies = []
-        for action in links.distinct(self.rank, start, stop):
+        for action, receiver in links.distinct(self.rank, start, stop).items():
             bodies.append(step.stages[action.stage].bodies[action.kind])
-            if action in links.receivers:
-                bodies.append(self._send_body(action))
+            if receiver is not None:
+                bodies.append(self._send_body(action, receiver))
         plain = PlainPasses(
             links, self.rank, start, stop, before, self.is_waiting, self.is_single
         )
@@ -170,7 +173,7 @@ class _Program(NamedTuple):
     def emit_alone(self, action: Action, before: tuple[Hashable, ...]) -> None:
         """Emit a pass that runs by itself behind some ops."""
         step, is_forward = self.step, action.kind == "F"
-        after = (*step.links.sources.get(action, ()), *before)
+        after = (*step.links.source(action, self.rank), *before)
         waits = self.is_waiting or (self.is_single and is_forward)
         portions = step.stages[action.stage].portions
         if portions is None:
@@ -197,7 +200,7 @@ class _Program(NamedTuple):
         first, second = (
             OverlappedPass(
                 action,
-                (*self.step.links.sources.get(action, ()), *before, *more),
+                (*self.step.links.source(action, self.rank), *before, *more),
                 self.pass_chunks.of(action),
             )
             for action in (forward, backward)
@@ -207,16 +210,17 @@ class _Program(NamedTuple):
     def emit_what_follows(self, action: Action) -> tuple[Hashable, ...]:
         """Emit a pass's send; return what the rank's next pass waits for."""
         sums = _sums_within(self.emitter, self.step.plan, action)
-        if action not in self.step.links.receivers:
+        receiver = self.step.links.receiver(action)
+        if receiver is None:
             return sums
-        key, body = ("send", action), self._send_body(action)
+        key, body = ("send", action), self._send_body(action, receiver)
         name, after = f"send {action}", (action, *sums)
         self.emitter.emit(
             key, Draft(name, (self.rank,), stream_of(action), body, after)
         )
         return (*sums, key) if self.is_waiting else sums
 
-    def _send_body(self, action: Action) -> Body:
+    def _send_body(self, action: Action, receiver: int) -> Body:
         """What all sends from one of the rank's stages in one direction do."""
         step, is_forward = self.step, action.kind == "F"
         key = ("send", is_forward, action.stage, self.rank)
@@ -224,15 +228,19 @@ class _Program(NamedTuple):
             return body
         name = "send F" if is_forward else "send B"
         boundary = action.stage if is_forward else action.stage - 1
-        low, pair = step.stages[boundary], (self.rank, step.links.receivers[action])
+        low, pair = step.stages[boundary], (self.rank, receiver)
         # The virtual stages of a rank send the same message, which is priced once.
-        sent = (pair, name, low.stage.layers[-1])
-        if sent not in step.sends:
-            size, times = boundary_bytes(step.plan, low), step.plan.stage_times
+        layer = low.stage.layers[-1]
+        items = step.sends.get((pair, name, layer))
+        if items is None:
+            if layer not in step.sizes:
+                step.sizes[layer] = boundary_bytes(step.plan, low)
+            times = step.plan.stage_times
             time = None if times is None else times.transfer
-            step.sends[sent] = (Message(name, "send", "pipeline", size, pair, time),)
+            items = (Message(name, "send", "pipeline", step.sizes[layer], pair, time),)
+            step.sends[pair, name, layer] = items
         name = f"{name} between stages {boundary} and {boundary + 1}"
-        body = self.emitter.bodies[key] = Body(name, "message", step.sends[sent])
+        body = self.emitter.bodies[key] = Body(name, "message", items)
         return body
 
 

@@ -10,12 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import repeat
+from operator import itemgetter
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row, Schedule
 from rehearsal.simulator.primitives.workload import Stream
 
 _LONGEST = 20_000  # passes of a schedule that is worth its memory
+
+_STAGE_AND_KIND = itemgetter(0, 1)
 
 OutlinedOp = tuple[str, tuple[int, ...], Stream, int, tuple[int, ...], bool]
 """One op's entry in each column of an `Outline`."""
@@ -30,17 +34,47 @@ class Links:
     Fields:
         rows: of the schedule.
         places: the rank that runs each pass.
-        sources: what each pass receives its input from, if it is no end: a pass of its
-            own rank, or the send behind one of another.
-        receivers: of the passes that send to another rank, that rank.
     """
 
     rows: Schedule
     places: Mapping[_Pass, int]
-    sources: Mapping[_Pass, tuple[Hashable]]
-    receivers: Mapping[_Pass, int]
     _last: dict[int, Row] = field(default_factory=dict)
-    _distinct: dict[tuple[int, int, int], Row] = field(default_factory=dict)
+    _distinct: dict[tuple[int, int, int], Mapping[Action, int | None]] = field(
+        default_factory=dict
+    )
+
+    def receiver(self, action: Action) -> int | None:
+        """The other rank to which a pass sends its output, if any."""
+        stage, kind, microbatch = action
+        if kind == "W":
+            return None
+        target = (
+            (stage + 1, kind, microbatch)
+            if kind == "F"
+            else self._backward(stage - 1, microbatch)
+        )
+        rank = self.places.get(target)
+        return None if rank == self.places[action] else rank
+
+    def source(self, action: Action, rank: int) -> tuple[Hashable, ...]:
+        """Key of what gives a rank's pass its input: its own pass, a send, or none."""
+        stage, kind, microbatch = action
+        if kind == "W":
+            return ((stage, "I", microbatch),)
+        sender = (
+            (stage - 1, kind, microbatch)
+            if kind == "F"
+            else self._backward(stage + 1, microbatch)
+        )
+        place = self.places.get(sender)
+        if place is None:
+            return ()
+        return (sender,) if place == rank else (("send", sender),)
+
+    def _backward(self, stage: int, microbatch: int) -> _Pass:
+        """The pass that computes input gradients: a whole backward, or its part."""
+        whole: _Pass = (stage, "B", microbatch)
+        return whole if whole in self.places else (stage, "I", microbatch)
 
     def last_gradients(self, rank: int) -> Row:
         """Passes after which each stage's gradients are complete on a rank."""
@@ -48,12 +82,13 @@ class Links:
             self._last[rank] = tuple(last_gradients(self.rows[rank]).values())
         return self._last[rank]
 
-    def distinct(self, rank: int, start: int, stop: int) -> Row:
-        """One pass per stage and kind in a slice of a row, in order of appearance."""
+    def distinct(self, rank: int, start: int, stop: int) -> Mapping[Action, int | None]:
+        """One pass per stage and kind in a slice of a row, each with its receiver."""
         key = (rank, start, stop)
         if key not in self._distinct:
-            found = {action[:2]: action for action in self.rows[rank][start:stop]}
-            self._distinct[key] = tuple(found.values())
+            row = self.rows[rank][start:stop]
+            found = dict(zip(map(_STAGE_AND_KIND, row), row, strict=True)).values()
+            self._distinct[key] = {action: self.receiver(action) for action in found}
         return self._distinct[key]
 
 
@@ -81,16 +116,17 @@ class PlainPasses(NamedTuple):
     def behind(self) -> tuple[Hashable, ...]:
         """What the rank's next pass waits for."""
         last = self.links.rows[self.rank][self.stop - 1]
-        is_awaited = self.is_waiting and last in self.links.receivers
+        is_awaited = self.is_waiting and self.links.receiver(last) is not None
         return (("send", last),) if is_awaited else ()
 
     def keys(self) -> list[Hashable]:
         """Keys of the ops, in order."""
         keys: list[Hashable] = []
-        receivers = self.links.receivers
+        distinct = self.links.distinct(self.rank, self.start, self.stop)
+        sending = {action[:2] for action, to in distinct.items() if to is not None}
         for action in self.links.rows[self.rank][self.start : self.stop]:
             keys.append(action)
-            if action in receivers:
+            if _STAGE_AND_KIND(action) in sending:
                 keys.append(("send", action))
         return keys
 
@@ -113,18 +149,19 @@ class PlainPasses(NamedTuple):
             action[:2]: (
                 next(unused),
                 is_waiting or (is_single and action.kind == "F"),
-                next(unused) if action in links.receivers else None,
+                None if receiver is None else next(unused),
                 stream_of(action),
+                f"{action.stage}{action.kind}",
             )
-            for action in links.distinct(rank, start, stop)
+            for action, receiver in links.distinct(rank, start, stop).items()
         }
-        ranks, sources = (rank,), links.sources
+        ranks, source_of = (rank,), links.source
         before = tuple(map(number_of, keys_before))
         for action in links.rows[rank][start:stop]:
             stage, kind, microbatch = action
-            place, waits, sent, stream = kinds[stage, kind]
-            name, source = f"{stage}{kind}{microbatch}", sources.get(action)
-            after = (number_of(source[0]), *before) if source else before
+            place, waits, sent, stream, prefix = kinds[stage, kind]
+            name, source = f"{prefix}{microbatch}", source_of(action, rank)
+            after = (number_of(source[0]),) + before if source else before  # noqa: RUF005 - faster
             ops.append((name, ranks, "compute", place, after, waits))
             before = ()
             if sent is not None:
@@ -154,23 +191,5 @@ def links_of(rows: Schedule) -> Links:
 def _links(rows: Schedule) -> Links:
     places: dict[_Pass, int] = {}
     for rank, row in enumerate(rows):
-        places.update(dict.fromkeys(row, rank))
-    sources: dict[_Pass, tuple[Hashable]] = {}
-    receivers: dict[_Pass, int] = {}
-    for action, rank in places.items():
-        stage, kind, microbatch = action
-        if kind == "W":
-            sources[action] = ((stage, "I", microbatch),)
-            continue
-        target: _Pass = (stage + 1, "F", microbatch)
-        if kind != "F":  # the backward of the stage before may be whole or in parts
-            target = (stage - 1, "B", microbatch)
-            if target not in places:
-                target = (stage - 1, "I", microbatch)
-        receiver = places.get(target)
-        if receiver == rank:
-            sources[target] = (action,)
-        elif receiver is not None:
-            sources[target] = (("send", action),)
-            receivers[action] = receiver
-    return Links(rows, places, sources, receivers)
+        places.update(zip(row, repeat(rank)))
+    return Links(rows, places)

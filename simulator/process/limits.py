@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ from rehearsal.topologies.units import (
     parse_quantity,
 )
 
+_parsed = lru_cache(maxsize=4)(parse_quantity)
 _TIME = "120 s"
 _TIME_VARIABLE = "REHEARSAL_MAX_CPU_TIME"
 
@@ -72,7 +74,7 @@ def cpu_time_limit() -> Seconds:
         PlanError: the environment variable is not a time.
     """
     try:
-        return parse_quantity(os.environ.get(_TIME_VARIABLE) or _TIME, "s")
+        return _parsed(os.environ.get(_TIME_VARIABLE) or _TIME, "s")
     except ValueError as error:
         fault = Fault(_TIME_VARIABLE, str(error), "use a time such as '10 h'")
         raise PlanError([fault], "the request") from None

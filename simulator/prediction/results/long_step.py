@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeVar
 
 from typing_extensions import override
@@ -20,11 +20,13 @@ from rehearsal.simulator.prediction.results.timeline import (
     Timeline,
     timeline,
 )
-from rehearsal.simulator.prediction.results.unread import Unread
+from rehearsal.simulator.prediction.results.unread import Unread, once
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, priced
 from rehearsal.simulator.prediction.step.prices import prices_of
 from rehearsal.simulator.prediction.step.scheduling import scheduled
 from rehearsal.simulator.prediction.step.steady import Steady, Window
+
+_SCHEDULED = tuple(each.name for each in fields(ScheduledPlan))
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -100,14 +102,15 @@ def long_step(
     spans = timeline(steady.run.job, steady.run.times)
     order = {"rows": lambda job: scheduled(job.plan, job.stages, job.pricer)}
     job = _later_job(base, order, seed)
-    known = {"roles": spans.roles, "begins": spans.begins, "step_time": steady.time}
-    run_all = cache(lambda: run(job))
+    time = spans.step_time + steady.more * steady.round_time
+    known = {"roles": spans.roles, "begins": spans.begins, "step_time": time}
+    run_all = once(lambda: run(job))
     of_ops = ("spans", "busy")
     whole = LaterTimeline.made(
         known, {name: partial(_read, run_all, name) for name in of_ops}
     )
     less = _later_job(steady.less, {}, seed)
-    run_less = cache(lambda: run(less))
+    run_less = once(lambda: run(less))
     few = LaterTimeline.made(
         {}, {name: partial(_read, run_less, name) for name in (*known, *of_ops)}
     )
@@ -136,7 +139,7 @@ def _later_job(
         unread: what else is worked out then.
         seed: of hashed routes.
     """
-    known = {each.name: getattr(base, each.name) for each in fields(ScheduledPlan)}
+    known = {name: getattr(base, name) for name in _SCHEDULED}
     ops: dict[str, Callable[[Job], object]]
     if base.plan.cluster.has_graph:
         names = ("workload", "prices", "routed")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from dataclasses import fields, replace
-from functools import cache
 
 from rehearsal.simulator.engines.event import simulate_events
 from rehearsal.simulator.engines.longest_path import longest_path
@@ -33,7 +32,7 @@ from rehearsal.simulator.prediction.results.timed_step import (
     whole_step,
 )
 from rehearsal.simulator.prediction.results.timeline import Timeline, timeline
-from rehearsal.simulator.prediction.results.unread import Unread
+from rehearsal.simulator.prediction.results.unread import Unread, once
 from rehearsal.simulator.prediction.results.utilization import (
     hardware_flop_utilization,
     model_flop_utilization,
@@ -91,13 +90,13 @@ def prediction_of(
     step_time = timed.step_time
     samples = plan.batch.global_
     tokens = job.model.tokens_per_sample * useful_fill(plan).tokens
-    fullest = cache(lambda: step_peak(job) if rounds.rest else peak(job))
-    parts = cache(
+    fullest = once(lambda: step_peak(job) if rounds.rest else peak(job))
+    parts = once(
         lambda: with_reading(
             _with_queue(with_offload(_breakdown(rounds), rounds), queued), wait
         )
     )
-    interval = cache(lambda: step_interval(plan, job, parts))
+    interval = once(lambda: step_interval(plan, job, parts))
     known = {
         "engine": engine,
         "step_time_s": step_time,
@@ -110,7 +109,7 @@ def prediction_of(
         "run": None,
         "is_expanded": is_expanded and engine == "event",
     }
-    made = cache(lambda: provenance(plan, job, seed))
+    made = once(lambda: provenance(plan, job, seed))
     if plan.has_files:
         made()  # what they contain is part of it
     return _LazyPrediction.made(

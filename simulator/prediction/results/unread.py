@@ -8,6 +8,19 @@ from typing import Any, Self, TypeVar
 from rehearsal.simulator.process.collector import collector_paused
 
 T = TypeVar("T", bound="Unread")
+V = TypeVar("V")
+
+
+def once(compute: Callable[[], V]) -> Callable[[], V]:
+    """Like `functools.cache` without arguments, and much quicker to set up."""
+    values: list[V] = []
+
+    def value() -> V:
+        if not values:
+            values.append(compute())
+        return values[0]
+
+    return value
 
 
 class Unread:

@@ -17,7 +17,7 @@ covers a backlog that grows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from math import ceil, inf
 from typing import NamedTuple
@@ -212,17 +212,22 @@ class _Repeats(NamedTuple):
         program: ops in the order in which the host issues them.
         length: ops in a round [1].
         first, last: range of places k, without the last, for which that holds.
+        warm_up, first_round: the last op of each stream before `first`, and before a
+            round later. Streams run in order, so none of these parts ends later.
+        last_round, drain: the first op of each stream from `last` on, and from a round
+            later on.
+        kernels: ops of the stream of kernels that recur, each with its recurrence.
     """
 
     program: list[int]
     length: int
     first: int
     last: int
-
-    def pairs(self) -> Iterator[tuple[int, int]]:
-        """Each op that recurs and its recurrence, latest first."""
-        ops = self.program[self.first : self.last + self.length]
-        return zip(reversed(ops[: -self.length]), reversed(ops), strict=False)
+    warm_up: Collection[int]
+    first_round: Collection[int]
+    last_round: Collection[int]
+    drain: Collection[int]
+    kernels: list[tuple[int, int]]
 
 
 def _period(run: Run, less: ScheduledPlan) -> _Period | None:
@@ -236,13 +241,13 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
     if not ranks:
         return None
     rounding = _ROUNDING * max(run.times.end)
-    drain = min(_first_ready(run, each, each.last + each.length) for each in ranks)
+    drain = min(_first_ready(run, each.drain) for each in ranks)
     window = _last_round(run, ranks[0], drain + rounding)
     if window is None:
         return None
     time = window[1] - window[0]
     # A longer step runs the ops of its next round where this one begins to drain.
-    drain = min(drain, time + min(_first_ready(run, each, each.last) for each in ranks))
+    drain = min(drain, time + min(_first_ready(run, each.last_round) for each in ranks))
     windows, since = [], drain
     for each in ranks:
         window = _last_round(run, each, drain + rounding)
@@ -294,12 +299,12 @@ def _backlog_period(run: Run, less: ScheduledPlan) -> _Period | None:
     if rank is None:
         return None
     rounding = _ROUNDING * max(times.end)
-    drain = _first_ready(run, rank, rank.last + rank.length)
+    drain = _first_ready(run, rank.drain)
     window = _last_round(run, rank, drain + rounding)
     if window is None:
         return None
     time = window[1] - window[0]
-    drain = min(drain, time + _first_ready(run, rank, rank.last))
+    drain = min(drain, time + _first_ready(run, rank.last_round))
     ops, last_round = run.job.workload.ops, range(rank.last, rank.last + rank.length)
     name = ops[max(last_round, key=times.end.__getitem__)].stream
     stream = [index for index, op in enumerate(ops) if op.stream == name]
@@ -329,28 +334,45 @@ def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
     middle = _middle(run, rank, passes)
     if middle is None:
         return None
-    program, places = run.graph.programs[rank], order_of(run.job.workload).places
-    bodies = [places[index] for index in program]
+    program, outline = run.graph.programs[rank], run.job.workload.outline
+    bodies = [outline.places[index] for index in program]
     first = last = middle[0]
     length = middle[1] - first
     while last + length < len(bodies) and bodies[last] == bodies[last + length]:
         last += 1
     while first and bodies[first - 1] == bodies[first - 1 + length]:
         first -= 1
-    is_repeated = 2 * (last - first) >= length
-    return _Repeats(program, length, first, last) if is_repeated else None
+    if 2 * (last - first) < length:
+        return None
+    streams = [outline.streams[index] for index in program]
+
+    def latest(ops: slice) -> Collection[int]:
+        return tuple(dict(zip(streams[ops], program[ops], strict=True)).values())
+
+    pairs = zip(program[first:last], program[first + length :], strict=False)
+    return _Repeats(
+        program,
+        length,
+        first,
+        last,
+        warm_up=latest(slice(first)),
+        first_round=latest(slice(first + length)),
+        last_round=latest(slice(None, last - 1, -1)),
+        drain=latest(slice(None, last + length - 1, -1)),
+        kernels=[pair for pair in pairs if outline.streams[pair[0]] == "compute"],
+    )
 
 
-def _first_ready(run: Run, rank: _Repeats, place: int) -> Seconds:
-    """When the first op from a place of the program on is ready, on any stream [s]."""
-    return min(map(run.times.ready.__getitem__, rank.program[place:]), default=inf)
+def _first_ready(run: Run, ops: Collection[int]) -> Seconds:
+    """When the first of some ops is ready [s]."""
+    return min(map(run.times.ready.__getitem__, ops), default=inf)
 
 
 def _last_round(run: Run, rank: _Repeats, until: Seconds) -> Window | None:
     """Ends of a rank's last kernel before a moment, and of the same a round earlier."""
-    is_compute, end = order_of(run.job.workload).dependencies.is_compute, run.times.end
-    for one, other in rank.pairs():
-        if is_compute[other] and end[other] <= until:
+    end = run.times.end
+    for one, other in reversed(rank.kernels):
+        if end[other] <= until:
             return end[one], end[other]
     return None
 
@@ -384,13 +406,12 @@ def _is_periodic(
     ready, end = run.times.ready, run.times.end
     begin, middle = compared[0] - time, compared[1] - time - rounding
     program, first, second = rank.program, rank.first, rank.first + rank.length
-    if (
-        max(map(end.__getitem__, program[:first]), default=-inf) > begin
-        or max(map(end.__getitem__, program[first:second])) > begin + time
-    ):
-        return False
+    for ops, limit in ((rank.warm_up, begin), (rank.first_round, begin + time)):
+        for index in ops:
+            if end[index] > limit:
+                return False
     for one, other in zip(program[first : rank.last], program[second:], strict=False):
-        if end[one] <= begin and end[other] - time <= begin:
+        if end[one] <= begin and end[other] <= compared[0]:
             continue
         for moments in (ready, end):
             early, late = moments[one], moments[other] - time

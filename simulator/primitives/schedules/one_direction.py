@@ -14,6 +14,7 @@ table 5.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import repeat
 
 from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
 
@@ -29,8 +30,8 @@ def one_forward_one_backward(
     rank: int, pipeline: int, microbatches: int, *, is_paired: bool = False
 ) -> Row:
     """P - r - 1 forwards, one more if paired, then a forward and a backward in turn."""
-    forwards = [Action(rank, "F", i) for i in range(microbatches)]
-    backwards = [Action(rank, "B", i) for i in range(microbatches)]
+    forwards = list(_passes(rank, "F", 0, microbatches))
+    backwards = list(_passes(rank, "B", 0, microbatches))
     warm_up = pipeline - rank - 1 + is_paired
     return _alternate(forwards, backwards, min(warm_up, microbatches))
 
@@ -62,10 +63,14 @@ def interleaved(
     return _alternate(forwards, backwards, min(warm_up, total))
 
 
-@lru_cache(maxsize=4096)
-def _group(stage: int, kind: Kind, first: int, size: int) -> Row:
-    """Passes of consecutive micro-batches, which schedules of any length share."""
-    return tuple(Action(stage, kind, i) for i in range(first, first + size))
+def _passes(stage: int, kind: Kind, first: int, size: int) -> Row:
+    """Passes of consecutive micro-batches; `Action(...)` takes twice as long."""
+    fields = zip(repeat(stage), repeat(kind), range(first, first + size))
+    return tuple(map(tuple.__new__, repeat(Action), fields))
+
+
+_group = lru_cache(maxsize=4096)(_passes)
+"""The same for a round, which interleaved schedules of any length share."""
 
 
 def zero_bubble(rank: int, pipeline: int, microbatches: int, depth: int) -> Row:
