@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from math import inf
+from operator import not_
 from typing import Any
 
 from rehearsal.simulator.engines.clock import Clock
@@ -94,7 +95,7 @@ class Run:
         self.graph = graph
         self.carry = carry
         self.complete = complete
-        self.sinks = graph.successors.count([])
+        self.sinks = sum(map(not_, graph.successors)) if complete else 0
         self.busy, self.issued = graph.busy, graph.issued
         self.successors, self.host_waits = graph.successors, graph.host_waits
         self.missing = graph.missing()

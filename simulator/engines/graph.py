@@ -80,7 +80,7 @@ class Graph:
     busy: list[float]
     issued: list[float]
     host: list[float]
-    successors: list[list[int]]
+    successors: Sequence[Sequence[int]]
     num_before: list[int]
     programs: list[list[int]]
     ranks: list[tuple[int, ...]]

@@ -32,7 +32,8 @@ class Dependencies(NamedTuple):
     """What waits for what, with stream order written out as edges.
 
     Fields:
-        successors: ops that wait for the end of op i.
+        successors: ops that wait for the end of op i. Stream order needs no edges while
+            each op of a rank waits for the one before, as with synchronous sends.
         num_before: how many ends op i waits for [1].
         programs: ops of each rank in the order its host issues them.
         ranks: ranks of each op.
@@ -46,7 +47,7 @@ class Dependencies(NamedTuple):
         visits: see `Graph`.
     """
 
-    successors: list[list[int]]
+    successors: list[tuple[int, ...]]
     num_before: list[int]
     programs: list[list[int]]
     ranks: list[tuple[int, ...]]
@@ -156,25 +157,28 @@ def _dependencies(
     num_before = [0] * len(streams)
     programs: list[list[int]] = [[] for _ in range(num_ranks)]
     last: list[dict[str, int]] = [{} for _ in range(num_ranks)]
+    is_chain = [True] * num_ranks  # so far, each op waits for the one before
     is_in_turn = True
     for index, (stream, before, on) in enumerate(
         zip(streams, after, ranks, strict=True)
     ):
         for rank in on:
             latest, program = last[rank], programs[rank]
-            previous = latest.get(stream)
-            if previous is not None and previous not in before:
-                before += (previous,)  # noqa: PLW2901 - with it
+            if program and not (is_chain[rank] and program[-1] in before):
+                previous = latest.get(stream)
+                if previous is not None and previous not in before:
+                    before += (previous,)  # noqa: PLW2901 - with it
+                if program[-1] not in before:
+                    is_chain[rank] = False
+                    is_in_turn &= is_compute[index] == is_compute[program[-1]]
             latest[stream] = index
-            if is_in_turn and program and is_compute[index] != is_compute[program[-1]]:
-                is_in_turn = program[-1] in before
             program.append(index)
         num_before[index] = len(before)
         for other in before:
             successors[other].append(index)
     runs = (run for program in programs for run in _runs(program, is_compute))
     return Dependencies(
-        successors,
+        list(map(tuple, successors)),  # which the garbage collector need not follow
         num_before,
         programs,
         list(ranks),

@@ -1,4 +1,4 @@
-"""What pricers share: groups of a mesh on a cluster, rates of a device, profiles."""
+"""What pricers share: groups of a mesh on a cluster, kernel prices, and profiles."""
 
 from __future__ import annotations
 
@@ -9,13 +9,27 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from rehearsal.models.record import record
+from rehearsal.simulator.cost_models.formulas.elementwise import is_number
 from rehearsal.simulator.pricing.kernels import Achieved
 from rehearsal.simulator.pricing.placement import Group, Placement
+from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import Axis, Pattern
+from rehearsal.simulator.primitives.workload import Axis, Item, Pattern, Phase
 from rehearsal.topologies.hardware import Cluster, Device
+from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.profile import Profile
-from rehearsal.topologies.units import FlopPerSecond
+from rehearsal.topologies.units import FlopPerSecond, Ratio
+
+_MOST_KERNELS = 8192
+
+
+class KnownItems(dict[tuple[int, Phase], tuple[Item, Price]]):
+    """Prices of items by their id and phase, each with the item that has this id."""
+
+    @override
+    def __reduce__(self) -> tuple[type[KnownItems], tuple[()]]:
+        """Pickle as empty, because ids mean nothing in another process."""
+        return KnownItems, ()
 
 
 class KnownGroups(NamedTuple):
@@ -68,13 +82,36 @@ def _rings(*_: Same) -> dict[Placement, Group]:
 def known_rates(
     device: Device, profile: Profile, peak: FlopPerSecond, narrow_peak: FlopPerSecond
 ) -> Achieved:
-    """The same `Achieved` for the same arguments, by which kernel times are cached."""
+    """The same `Achieved` for the same arguments, so its rates are derived once."""
     return _rates(Same(device), Same(profile), peak, narrow_peak)
 
 
 @lru_cache(maxsize=64)
 def _rates(device: Same, profile: Same, *peaks: FlopPerSecond) -> Achieved:
     return Achieved(device.value, profile.value, *peaks)
+
+
+def known_kernels(
+    rates: Achieved, table: KernelTable | None, factor: Ratio
+) -> KnownItems:
+    """Kernel prices found so far; layouts that differ in PP or DP size share kernels.
+
+    Args:
+        rates: of the device, with its profile.
+        table: of measured kernels.
+        factor: on the time of each kernel [1].
+    """
+    if not is_number(factor):  # the arrays of a fit have no hash
+        return KnownItems()
+    known = _kernels(rates, Same(table), factor)
+    if len(known) > _MOST_KERNELS:
+        known.clear()
+    return known
+
+
+@lru_cache(maxsize=16)
+def _kernels(*_: object) -> KnownItems:
+    return KnownItems()
 
 
 def changed_profile(profile: Profile, **values: Any) -> Profile:

@@ -32,7 +32,9 @@ from rehearsal.simulator.pricing.host_rates import host_rates
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time
 from rehearsal.simulator.pricing.known_groups import (
     KnownGroups,
+    KnownItems,
     known_groups,
+    known_kernels,
     known_rates,
 )
 from rehearsal.simulator.pricing.link_fits import adapter_rate, node_rate
@@ -88,9 +90,6 @@ _OF_SHARDS = frozenset({"all-gather", "reduce-scatter"})
 _known_time = lru_cache(maxsize=4096)(chosen_time)
 """The same for one plan, whose collectives come back in the next."""
 
-_known_kernel_time = lru_cache(maxsize=8192)(formula_time)
-"""The same for layouts that differ in PP or DP size, which run the same kernels."""
-
 _known_choice = lru_cache(maxsize=4096)(choose)
 """The same for one plan, whose report asks for it at every message."""
 
@@ -127,9 +126,11 @@ class Pricer:
     _repeated: dict[tuple[int, Phase], tuple[tuple[Item, ...], Price]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    _of_items: dict[tuple[int, Phase], tuple[Item, Price]] = field(
-        default_factory=dict, init=False, repr=False, compare=False
+    _of_items: KnownItems = field(
+        default_factory=KnownItems, init=False, repr=False, compare=False
     )
+    _of_kernels: KnownItems = field(init=False, repr=False, compare=False)
+    _factor: Ratio = field(init=False, repr=False, compare=False)
     _times: dict[tuple[object, ...], Seconds] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -144,6 +145,12 @@ class Pricer:
         object.__setattr__(self, "achieved", achieved)
         known = known_groups(cluster, profile, self.degrees)
         object.__setattr__(self, "_groups", known)
+        factor = self.pace * profile.in_step * self.lateness
+        if cluster.num_devices > 1:
+            factor = factor * profile.crowding
+        object.__setattr__(self, "_factor", factor)
+        kernels = known_kernels(achieved, self.kernels, factor)
+        object.__setattr__(self, "_of_kernels", kernels)
 
     def body(self, body: Body) -> Price:
         """Price of a body on one rank."""
@@ -151,8 +158,9 @@ class Pricer:
 
     def items(self, items: Iterable[Item], phase: Phase) -> Price:
         """Price of items in a row; each is remembered, as in `_once`."""
-        known, prices = self._of_items, []
+        prices = []
         for item in items:
+            known = self._of_kernels if isinstance(item, Work) else self._of_items
             key = (id(item), phase)
             entry = known.get(key)
             if entry is None or entry[0] is not item:
@@ -205,13 +213,10 @@ class Pricer:
 
     def kernel_time(self, work: Work) -> Seconds:
         """Device time of a kernel, or of the several that `work` names."""
-        times: Ratio = self.pace * self.profile.in_step * self.lateness
         time = _slowdown(work, self.profile) * self.formula_time(work)
         if work.kind == "grouped":
             time = time + work.batch * self.profile.expert_time
-        if self.profile.crowding != 1.0 and self.cluster.num_devices > 1:
-            times = times * self.profile.crowding
-        return times * time
+        return self._factor * time
 
     @property
     def copy_bandwidth(self) -> BytesPerSecond:
@@ -225,7 +230,7 @@ class Pricer:
             time = measured_time(work, self.kernels)
             if time is not None:
                 return time
-        return _known_kernel_time(work, self.achieved)
+        return formula_time(work, self.achieved)
 
     def kernel_host_time(self, work: Work, phase: Phase) -> Seconds:
         """Host time to issue a kernel: eager dispatch, by phase."""

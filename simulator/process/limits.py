@@ -21,6 +21,7 @@ from rehearsal.topologies.units import (
 
 _parsed = lru_cache(maxsize=4)(parse_quantity)
 _TIME = "120 s"
+_LITTLE: Bytes = 1e7  # less than Python itself takes
 _TIME_VARIABLE = "REHEARSAL_MAX_CPU_TIME"
 
 
@@ -57,7 +58,7 @@ def check_limits(efforts: Iterable[Effort]) -> None:
             )
             raising = f"raise the limit, as in {_TIME_VARIABLE}='10 h'"
             faults.append(Fault(key, problem, f"{remedy}, or {raising}"))
-        elif memory and memory > (available := memory_limit()):
+        elif memory > _LITTLE and memory > (available := memory_limit()):
             problem = (
                 f"{cause}, which would take about {format_quantity(memory, 'B')} of RAM"
                 f" or more (this process may use {format_quantity(available, 'B')})"

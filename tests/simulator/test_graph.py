@@ -32,7 +32,7 @@ def test_streams_become_edges():
         ),
         PRICES,
     )
-    assert graph.successors == [[2], [4], [3], [4], []]
+    assert graph.successors == [(2,), (4,), (3,), (4,), ()]
     assert graph.num_before == [0, 0, 1, 1, 2]
     assert graph.programs == [[0, 1, 2, 3], [3, 4]]
     assert graph.busy == [1.0] * 5

@@ -27,8 +27,9 @@ _SOCKETS = ("qpi", "upi")  # links that keep the caches of processors coherent
 def scheme_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
     """Faults in keys that only other schemes have."""
     scheme = synchronization.scheme
+    given = synchronization.model_fields_set
     for name, field in SynchronizationSection.model_fields.items():
-        if getattr(synchronization, name) == field.default:
+        if name not in given or getattr(synchronization, name) == field.default:
             continue
         schemes = schemes_with(name)
         if schemes is None or scheme in schemes:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import groupby
+from math import inf
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -88,7 +89,7 @@ def effect_of(
         has_fresh: whether gradients of weights are not among the buffers.
     """
     now = gradients = 0.0
-    most: Moment | None = None
+    most, largest = Moment(), -inf
     for (layer, need, new), count in _runs(layers, kind):
         change = _change(need, kind)
         made = new if kind in {"B", "W"} else 0.0
@@ -111,9 +112,8 @@ def effect_of(
             gradients=gradients,
         )
         for moment in (during, after):
-            if most is None or moment.total > most.total:
-                most = moment
-    most = most or Moment()
+            if (total := moment.total) > largest:
+                most, largest = moment, total
     return Effect(now, most, most.total, gradients)
 
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from math import ceil, inf
+from operator import itemgetter
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -240,7 +241,7 @@ def _period(run: Run, less: ScheduledPlan) -> _Period | None:
     ranks = _all_repeats(run, less)
     if not ranks:
         return None
-    rounding = _ROUNDING * max(run.times.end)
+    rounding = _ROUNDING * max(run.times.end[each.program[-1]] for each in ranks)
     drain = min(_first_ready(run, each.drain) for each in ranks)
     window = _last_round(run, ranks[0], drain + rounding)
     if window is None:
@@ -335,7 +336,8 @@ def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
     if middle is None:
         return None
     program, outline = run.graph.programs[rank], run.job.workload.outline
-    bodies = [outline.places[index] for index in program]
+    of_program = itemgetter(*program)
+    bodies = of_program(outline.places)
     first = last = middle[0]
     length = middle[1] - first
     while last + length < len(bodies) and bodies[last] == bodies[last + length]:
@@ -344,7 +346,7 @@ def _repeats(run: Run, rank: int, passes: int) -> _Repeats | None:
         first -= 1
     if 2 * (last - first) < length:
         return None
-    streams = [outline.streams[index] for index in program]
+    streams = of_program(outline.streams)
 
     def latest(ops: slice) -> Collection[int]:
         return tuple(dict(zip(streams[ops], program[ops], strict=True)).values())
@@ -471,5 +473,5 @@ def _middle(run: Run, rank: int, passes: int) -> tuple[int, int] | None:
     one, other = row[place - passes], row[place]
     if one[:2] != other[:2]:
         return None
-    names = [all_names[index] for index in run.graph.programs[rank]]
+    names = itemgetter(*run.graph.programs[rank])(all_names)
     return names.index(str(one)), names.index(str(other))
