@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import count
 from typing import NamedTuple
 
-from rehearsal.simulator.lowering.plain_passes import OutlinedOp, PlainPasses
+from rehearsal.simulator.lowering.plain_passes import Numbers, OutlinedOp, PlainPasses
 from rehearsal.simulator.primitives.workload import (
     Body,
     Item,
@@ -99,19 +98,20 @@ class Emitter:
 
 @lru_cache(maxsize=32)
 def _outline(entries: tuple[_Single | _Plain, ...]) -> Outline:
-    keys: list[Hashable] = []
+    numbers, count = Numbers(), 0
     for entry in entries:
         if isinstance(entry, _Plain):
-            keys += entry.passes.keys()
+            count = entry.passes.number(numbers, count)
         else:
-            keys.append(entry[0])
-    number_of = dict(zip(keys, count())).__getitem__
+            numbers[entry[0]] = count
+            count += 1
+    number_of = numbers.__getitem__
     ops: list[OutlinedOp] = []
     for entry in entries:
         if isinstance(entry, _Plain):
-            entry.passes.append_to(ops, entry.places, number_of)
+            entry.passes.append_to(ops, entry.places, numbers)
         else:
             _, name, ranks, stream, place, after, waits = entry
-            numbers = tuple(map(number_of, after))
-            ops.append((name, ranks, stream, place, numbers, waits))
+            before = tuple(map(number_of, after))
+            ops.append((name, ranks, stream, place, before, waits))
     return Outline(*zip(*ops, strict=True))

@@ -7,21 +7,21 @@ out only for an outline that is not cached.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from itertools import repeat
+from itertools import accumulate, repeat
 from operator import itemgetter
 from typing import NamedTuple
 
 from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row, Schedule
-from rehearsal.simulator.primitives.workload import Stream
+from rehearsal.simulator.primitives.workload import Label, Stream
 
 _LONGEST = 20_000  # passes of a schedule that is worth its memory
 
 _STAGE_AND_KIND = itemgetter(0, 1)
 
-OutlinedOp = tuple[str, tuple[int, ...], Stream, int, tuple[int, ...], bool]
+OutlinedOp = tuple[Label, tuple[int, ...], Stream, int, tuple[int, ...], bool]
 """One op's entry in each column of an `Outline`."""
 
 _Pass = tuple[int, Kind, int]  # equal to an `Action`, and quicker to make
@@ -92,6 +92,24 @@ class Links:
         return self._distinct[key]
 
 
+class Numbers(dict[Hashable, int]):
+    """The number of the op with each key.
+
+    Fields:
+        following: of each plain pass, the number after those of the pass and its send.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.following: dict[_Pass, int] = {}
+
+    def __missing__(self, key: tuple[str, _Pass]) -> int:
+        """The number of a plain pass's send, which is not listed."""
+        if key[0] != "send":
+            raise KeyError(key)
+        return self.following[key[1]] - 1
+
+
 class PlainPasses(NamedTuple):
     """Consecutive plain passes of a rank, and their sends.
 
@@ -119,29 +137,26 @@ class PlainPasses(NamedTuple):
         is_awaited = self.is_waiting and self.links.receiver(last) is not None
         return (("send", last),) if is_awaited else ()
 
-    def keys(self) -> list[Hashable]:
-        """Keys of the ops, in order."""
-        keys: list[Hashable] = []
+    def number(self, numbers: Numbers, first: int) -> int:
+        """Number the ops from `first` on; return the number after the last."""
+        row = self.links.rows[self.rank][self.start : self.stop]
         distinct = self.links.distinct(self.rank, self.start, self.stop)
-        sending = {action[:2] for action, to in distinct.items() if to is not None}
-        for action in self.links.rows[self.rank][self.start : self.stop]:
-            keys.append(action)
-            if _STAGE_AND_KIND(action) in sending:
-                keys.append(("send", action))
-        return keys
+        counts = {action[:2]: 1 if to is None else 2 for action, to in distinct.items()}
+        of_row = map(counts.__getitem__, map(_STAGE_AND_KIND, row))
+        starts = list(accumulate(of_row, initial=first))
+        numbers.update(zip(row, starts, strict=False))
+        numbers.following.update(zip(row, starts[1:], strict=True))
+        return starts[-1]
 
     def append_to(
-        self,
-        ops: list[OutlinedOp],
-        places: Sequence[int],
-        number_of: Callable[[Hashable], int],
+        self, ops: list[OutlinedOp], places: Sequence[int], numbers: Numbers
     ) -> None:
         """Write out the ops.
 
         Args:
             ops: of the step so far.
             places: index of the body of each distinct pass, and then of its send.
-            number_of: the op with a key.
+            numbers: of all ops.
         """
         links, rank, start, stop, keys_before, is_waiting, is_single = self
         unused = iter(places)
@@ -151,22 +166,25 @@ class PlainPasses(NamedTuple):
                 is_waiting or (is_single and action.kind == "F"),
                 None if receiver is None else next(unused),
                 stream_of(action),
-                f"{action.stage}{action.kind}",
+                action.stage - 1 if action.kind == "F" else action.stage + 1,
             )
             for action, receiver in links.distinct(rank, start, stop).items()
         }
-        ranks, source_of = (rank,), links.source
+        ranks, number_of, following = (rank,), numbers.__getitem__, numbers.following
         before = tuple(map(number_of, keys_before))
         for action in links.rows[rank][start:stop]:
             stage, kind, microbatch = action
-            place, waits, sent, stream, prefix = kinds[stage, kind]
-            name, source = f"{prefix}{microbatch}", source_of(action, rank)
-            after = (number_of(source[0]),) + before if source else before  # noqa: RUF005 - faster
-            ops.append((name, ranks, "compute", place, after, waits))
+            place, waits, sent, stream, sender = kinds[stage, kind]
+            # Most inputs come from the last op of a plain pass of the same kind.
+            if kind != "W" and (end := following.get((sender, kind, microbatch))):
+                after = (end - 1,) + before  # noqa: RUF005 - faster
+            else:
+                after = (*map(number_of, links.source(action, rank)), *before)
+            ops.append((action, ranks, "compute", place, after, waits))
             before = ()
             if sent is not None:
                 number = len(ops)
-                ops.append((f"send {name}", ranks, stream, sent, (number - 1,), False))
+                ops.append((None, ranks, stream, sent, (number - 1,), False))
                 if is_waiting:
                     before = (number,)
 

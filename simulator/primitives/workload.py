@@ -18,6 +18,7 @@ from typing import Literal, NamedTuple
 
 from rehearsal.models.record import record
 from rehearsal.models.work import Work
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes, Seconds
 
 Pattern = Literal[
@@ -234,6 +235,10 @@ class Role(NamedTuple):
     context: int = 0
 
 
+Label = str | Action | None
+"""An op's name, or the pass that it is, or None for the send of the op before it."""
+
+
 @dataclass(frozen=True, eq=False)
 class Outline:
     """The ops of a step without their work, as one column per field of `Op`.
@@ -242,16 +247,25 @@ class Outline:
     micro-batch size, and with it everything that is derived from it.
 
     Fields:
-        names, ranks, streams, after, host_waits: of each op.
+        labels: from which names are made when they are read.
+        ranks, streams, after, host_waits: of each op.
         places: index of each op's body in `Workload.bodies`.
     """
 
-    names: Sequence[str]
+    labels: Sequence[Label]
     ranks: Sequence[tuple[int, ...]]
     streams: Sequence[Stream]
     places: Sequence[int]
     after: Sequence[tuple[int, ...]]
     host_waits: Sequence[bool]
+
+    @cached_property
+    def names(self) -> list[str]:
+        """The name of each op."""
+        names: list[str] = []
+        for label in self.labels:
+            names.append(f"send {names[-1]}" if label is None else str(label))
+        return names
 
     @cached_property
     def calls(self) -> Counter[tuple[int, tuple[int, ...]]]:

@@ -17,7 +17,7 @@ covers a backlog that grows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from math import ceil, inf
 from operator import itemgetter
@@ -40,8 +40,9 @@ from rehearsal.simulator.prediction.step.job import (
 )
 from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.step_time import step_time
+from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
-from rehearsal.simulator.primitives.workload import Outline
+from rehearsal.simulator.primitives.workload import Label, Outline
 from rehearsal.topologies.units import Ratio, Seconds
 
 _ROUNDING: Ratio = 1e-12  # of a step, in the time of each op
@@ -468,10 +469,18 @@ def _middle(run: Run, rank: int, passes: int) -> tuple[int, int] | None:
     None if its passes do not come in rounds there.
     """
     job = run.job
-    row, all_names = job.rows[rank], job.workload.outline.names
+    row = job.rows[rank]
     place = (len(row) + passes) // 2
     one, other = row[place - passes], row[place]
     if one[:2] != other[:2]:
         return None
-    names = itemgetter(*run.graph.programs[rank])(all_names)
-    return names.index(str(one)), names.index(str(other))
+    labels = itemgetter(*run.graph.programs[rank])(job.workload.outline.labels)
+    return _place_of(one, labels), _place_of(other, labels)
+
+
+def _place_of(action: Action, labels: Sequence[Label]) -> int:
+    """Place of a pass among some ops; one that does more than compute has a name."""
+    try:
+        return labels.index(action)
+    except ValueError:
+        return labels.index(str(action))
