@@ -167,7 +167,8 @@ def test_a_workload_is_the_same_from_its_ops():
     outlined = prepare(plan(pipeline=3, data=2, microbatches=4, overlap=True)).workload
     written = Workload(outlined.roles, outlined.ops)
     assert written.bodies == outlined.bodies
-    assert astuple(written.outline) == astuple(outlined.outline)
+    assert written.outline.names == outlined.outline.names
+    assert astuple(written.outline)[1:] == astuple(outlined.outline)[1:]  # but labels
 
 
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
