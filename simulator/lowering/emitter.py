@@ -58,7 +58,7 @@ class Emitter:
     between_ranks: list[Hashable] = field(default_factory=list)
     _entries: list[_Single | _Plain] = field(default_factory=list)
     _places: dict[Body, int] = field(default_factory=dict)
-    _items: dict[tuple[Item, ...], tuple[Item, ...]] = field(default_factory=dict)
+    _items: dict[Hashable, tuple[Item, ...]] = field(default_factory=dict)
     _num_plain: int = 0
 
     def emit(self, key: Hashable, draft: Draft) -> None:
@@ -79,9 +79,13 @@ class Emitter:
         """The one body of `key`, made at its first use."""
         return self.made(key, lambda: Body(name, phase, items))
 
-    def shared(self, items: tuple[Item, ...]) -> tuple[Item, ...]:
-        """One object for all equal items, so that they are priced once."""
-        return self._items.setdefault(items, items)
+    def shared(
+        self, key: Hashable, make: Callable[[], tuple[Item, ...]]
+    ) -> tuple[Item, ...]:
+        """The one tuple of items of `key`, so that they are made and priced once."""
+        if key not in self._items:
+            self._items[key] = make()
+        return self._items[key]
 
     def made(self, key: Hashable, make: Callable[[], Body]) -> Body:
         """The same where it takes work to say what the body does."""

@@ -92,10 +92,10 @@ def test_the_shortest_step_has_the_peak_memory_of_every_rank(name, zero):
         assert peak(short, ranks=(rank,)).parts == peak(whole, ranks=(rank,)).parts
 
 
-@given(long_steps(), st.booleans())
-@settings(derandomize=True, deadline=None, max_examples=25)
-def test_no_rank_that_memory_skips_is_the_fullest(one, has_pairs):
-    long, _ = one
+@given(long_steps(), st.booleans(), st.integers(0, 2))
+@settings(derandomize=True, deadline=None, max_examples=40)
+def test_no_rank_that_memory_skips_is_the_fullest(one, has_pairs, zero):
+    long = one[0].replace({"parallelism.zero": zero})
     if long.parallelism.schedule == "interleaved":
         whole = arrange(long.replace({"parallelism.overlap_passes": has_pairs}))
     else:

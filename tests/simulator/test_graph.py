@@ -43,6 +43,19 @@ def test_an_edge_that_is_there_twice_counts_once():
     assert graph.num_before == [0, 1]
 
 
+def test_stream_order_needs_edges_only_once_an_op_overlaps_the_one_before():
+    ops = workload(
+        op("a", (0,)),
+        op("send a", (0,), "data", after=(0,)),
+        op("b", (0,), after=(1,)),
+        op("send b", (0,), "data", after=(2,)),
+        op("c", (0,)),  # beside that send
+        op("send c", (0,), "data", after=(4,)),
+    )
+    successors = build_graph(ops, PRICES).successors
+    assert successors == [(1,), (2,), (3, 4), (5,), (5,), ()]
+
+
 @pytest.mark.parametrize("engine", [longest_path, simulate_events])
 def test_an_op_may_wait_for_one_that_its_host_issues_later(engine):
     ops = workload(op("a", (0,), after=(1,)), op("b", (0,), "data"), op("c", (0,)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Mapping
+from functools import partial
 from itertools import chain
 
 from rehearsal.models.work import memory_work
@@ -54,9 +55,20 @@ def emit_gradient_sync(
         rank: of the pipeline.
         summed: sums beside the passes that are awaited.
     """
-    plan = step.plan
-    parallelism = plan.parallelism
     mine = stages_of(step.stages, rank)
+    # Messages to servers name their rank; all others follow from the layers.
+    key = ("gradients", layers_of(mine) if scheme.updates_on_devices else rank)
+    items = emitter.shared(key, lambda: _late_sums(scheme, step.plan, mine))
+    body = Body(f"gradients of rank {rank}", "message", items)
+    after = (*step.links.last_gradients(rank), *summed)
+    emitter.emit(("gradients", rank), Draft("gradients", (rank,), "data", body, after))
+
+
+def _late_sums(
+    scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]
+) -> tuple[Item, ...]:
+    """Messages of a rank with some stages after its last backward."""
+    parallelism = plan.parallelism
     items: list[Item] = []
     is_summed = scheme.updates_on_devices  # else servers add what tensor ranks have
     if parallelism.sequence and plan.training.framework == "megatron" and is_summed:
@@ -69,10 +81,7 @@ def emit_gradient_sync(
         )
         size = _reduced_bytes(scheme, plan, replicated)
         items.append(Message("norm-layer gradients", "all-reduce", "tensor", size))
-    items += scheme.late_messages(mine)
-    body = Body(f"gradients of rank {rank}", "message", emitter.shared(tuple(items)))
-    after = (*step.links.last_gradients(rank), *summed)
-    emitter.emit(("gradients", rank), Draft("gradients", (rank,), "data", body, after))
+    return (*items, *scheme.late_messages(mine))
 
 
 def emit_copies(emitter: Emitter, scheme: Scheme, step: Step) -> None:
@@ -170,13 +179,13 @@ def emit_optimizers(
     The step waits for the gradient norm, or, where that is checked afterwards, for the
     rank's own gradients.
     """
-    known: dict[Hashable, tuple[Item, ...]] = {}
     for rank in range(plan.parallelism.pipeline):
         mine = stages_of(stages, rank)
-        layers = layers_of(mine)
-        if layers not in known:
-            known[layers] = _optimizer(scheme, plan, mine)
-        body = Body(f"optimizer of rank {rank}", "step", known[layers])
+        key, make = (
+            ("optimizer", layers_of(mine)),
+            partial(_optimizer, scheme, plan, mine),
+        )
+        body = Body(f"optimizer of rank {rank}", "step", emitter.shared(key, make))
         after = _before_optimizer(emitter, rank)
         draft = Draft("optimizer", (rank,), "compute", body, after, host_waits=True)
         emitter.emit(("optimizer", rank), draft)

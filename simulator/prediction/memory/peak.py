@@ -192,11 +192,14 @@ def _later_ranks_need_less(plan: Plan, stretches: Stretches) -> bool:
     """Whether no rank needs more than an earlier one with the same layers.
 
     That holds if ranks differ only in how far their forward passes run ahead, a forward
-    pass only allocates, a backward pass only frees, and buffers do not depend on that.
+    pass only allocates, a backward pass only frees, and buffers do not depend on the
+    order. ZeRO-1 reduces gradients in place; ZeRO-2 and ZeRO-3 have such buffers.
     """
+    mesh = plan.parallelism
+    is_in_place = mesh.zero == 1 and not mesh.layers and mesh.fsdp_version != 1
     return (
-        SCHEDULES[plan.parallelism.schedule].differs_in_warm_up
-        and sharding_of(plan) is None
+        SCHEDULES[mesh.schedule].differs_in_warm_up
+        and (is_in_place or sharding_of(plan) is None)
         and not (stretches.new or stretches.early or stretches.outputs)
     )
 
