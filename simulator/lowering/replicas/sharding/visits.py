@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import lru_cache
 from itertools import accumulate, groupby, pairwise, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
@@ -67,8 +68,7 @@ def visits_of(
     is_dropping = any(part.unit.stage == 3 for own in parts.values() for part in own)
     under_way: dict[int, set[int]] = {stage: set() for stage in parts}
     state = _State(frozenset(), frozenset())
-    # A pass does the same in the same situation, whatever its micro-batch.
-    known: dict[Hashable, tuple[list[Visit], _State]] = {}
+    known = _known_walks(rule, *parts.items())
     visits = []
     for action, following in zip_longest(row, row[1:]):
         stage, kind, microbatch = action
@@ -93,6 +93,16 @@ def visits_of(
             for _, part, is_gathered, is_reduced, held, summed in found
         ]
     return tuple(visits)
+
+
+@lru_cache(maxsize=64)
+def _known_walks(*_: Hashable) -> dict[Hashable, tuple[list[Visit], _State]]:
+    """Passes followed so far under a rule and through some parts.
+
+    A pass does the same in the same situation, whatever its micro-batch, so lowering
+    and memory share these, and so do steps of any length.
+    """
+    return {}
 
 
 def _joined(visits: list[Visit]) -> list[Visit]:
