@@ -13,8 +13,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from rehearsal.models.record import record
-
 WorkKind = Literal[
     "matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"
 ]
@@ -50,7 +48,7 @@ class Casts:
     is_saved: bool = False
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class ExpertShare:
     """How devices divide the experts of a layer, and what they send to them.
 
@@ -73,7 +71,7 @@ class ExpertShare:
     nodes: float = 0
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Share:
     """One device's share of a layer.
 
@@ -174,7 +172,7 @@ class Attended:
     is_backward: bool = False
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Work:
     """One kernel on one device.
 

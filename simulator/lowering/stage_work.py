@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.record import record
 from rehearsal.models.work import Casts, ExpertShare, Share
 from rehearsal.simulator.lowering.formats import (
     cast_reads,
@@ -47,7 +46,7 @@ from rehearsal.simulator.primitives.workload import Body, HostTask, Item, Repeat
 from rehearsal.topologies.units import Bytes, Count
 
 
-@record(eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class LoweredStage:
     """What one virtual stage does and holds on one device.
 

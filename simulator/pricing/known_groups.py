@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from rehearsal.models.record import record
 from rehearsal.simulator.cost_models.formulas.elementwise import is_number
 from rehearsal.simulator.pricing.kernels import Achieved
 from rehearsal.simulator.pricing.placement import Group, Placement
@@ -44,7 +43,7 @@ class KnownGroups(NamedTuple):
     rings: dict[Placement, Group]
 
 
-@record(eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class Same:
     """Stands for an object, and for no other that is equal."""
 

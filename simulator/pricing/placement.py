@@ -18,12 +18,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import reduce
 from math import ceil, floor
 from typing import NamedTuple
 
-from rehearsal.models.record import record
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.simulator.pricing.link_fits import (
     as_measured,
@@ -43,7 +42,7 @@ from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seco
 _TRANSFERS: frozenset[Axis] = frozenset({"pipeline", "embedding"})
 
 
-@record(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Lane:
     """What one protocol gives a group.
 
@@ -148,7 +147,7 @@ class Nics(NamedTuple):
     lockstep: BytesPerSecond
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Group:
     """The ring of one axis's ranks, under the first protocol of its links.
 

@@ -33,10 +33,10 @@ then pipeline, then data, and `Degrees.placed` says where the groups of a stage 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import product
 from typing import NamedTuple
 
-from rehearsal.models.record import record
 from rehearsal.simulator.primitives.workload import Axis, Role
 from rehearsal.topologies.units import Count
 
@@ -53,7 +53,7 @@ class Span(NamedTuple):
     stride: Count
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Degrees:
     """How many ranks each axis of the mesh has [1].
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple
 
-from rehearsal.models.record import record
 from rehearsal.models.work import Work
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.topologies.units import Bytes, Seconds
@@ -78,7 +77,7 @@ class Transfer(NamedTuple):
     size: Bytes
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Message:
     """One collective or transfer, seen from one of the ranks that take part.
 
@@ -111,7 +110,7 @@ class Message:
     is_compressed: bool = False
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Repeat:
     """The same items `count` times in a row, such as the equal blocks of a stage.
 
@@ -127,7 +126,7 @@ class Repeat:
     phase: Phase | None = None
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class HostTask:
     """What the host does by itself, with nothing to issue.
 
@@ -165,7 +164,7 @@ class Measured:
 Leaf = Work | Message | HostTask | Measured
 
 
-@record()
+@dataclass(frozen=True, slots=True)
 class Beside:
     """A message on a stream of its own while kernels run; both end before the next.
 
@@ -181,7 +180,7 @@ class Beside:
 Item = Leaf | Beside | Repeat
 
 
-@record(eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class Body:
     """What an op does: items back to back on one stream.
 

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer
-from rehearsal.models.record import record
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.tensors import padding, tied_padding
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
@@ -36,7 +35,7 @@ from rehearsal.topologies.units import Count
 _KEPT: Count = 100_000
 
 
-@record(eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class Unit:
     """Parameters that are gathered, dropped and reduced together.
 
