@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from rehearsal import PlanError, export_plan, import_plan, simulate
+from rehearsal import Plan, PlanError, export_plan, import_plan, simulate
 from rehearsal.simulator.cli.commands import run_command
 from rehearsal.simulator.prediction.defaults import fits
 from tests.exporting.jobs import (
@@ -248,3 +248,22 @@ def test_the_command_prints_the_export_or_the_line_of_an_error(tmp_path, capsys)
         run_command(["export", str(path), "--to", "deepspeed"])
     with pytest.raises(PlanError, match="--slurm"):
         run_command(["export", str(path), "--to", "deepspeed", "--slurm"])
+
+
+@pytest.mark.parametrize(
+    ("reshard", "strategy"), [(True, "HYBRID_SHARD"), (False, "HYBRID_SHARD_ZERO2")]
+)
+def test_fsdp1_shards_within_nodes_without_a_device_mesh(reshard, strategy):
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "llama3-8b"},
+            "batch": {"global": 16, "micro": 1},
+            "parallelism": {"zero": 3, "fsdp_version": 1, "shard": 8}
+            | {"reshard": reshard},
+            "training": {"library": "hf-fsdp"},
+            "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
+        }
+    )
+    text = export_plan(plan)
+    assert f'fsdp_sharding_strategy: "{strategy}"' in text
+    assert "parallelism_config" not in text

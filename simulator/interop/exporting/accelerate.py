@@ -93,6 +93,8 @@ def _fsdp(job: Job) -> Iterator[tuple[str, Any]]:
         if any(_mesh(job)):
             job.refuse("parallelism.fsdp_version", "a device mesh needs FSDP2")
         strategy = "FULL_SHARD" if mesh.reshard else "SHARD_GRAD_OP"
+        if _is_fsdp1_hybrid(job):
+            strategy = "HYBRID_SHARD" if mesh.reshard else "HYBRID_SHARD_ZERO2"
         yield "version", 1
         yield "sharding_strategy", strategy
         yield "reshard_after_forward", strategy
@@ -105,12 +107,24 @@ def _fsdp(job: Job) -> Iterator[tuple[str, Any]]:
     yield "offload_params", job.plan.training.has_cpu_optimizer
 
 
+def _is_fsdp1_hybrid(job: Job) -> bool:
+    """Whether FSDP1 shards within each node, which needs no device mesh."""
+    mesh, per_node = job.plan.parallelism, job.plan.cluster.devices_per_node
+    return (
+        mesh.fsdp_version == 1
+        and mesh.tensor * mesh.context == 1
+        and 1 < mesh.shard == per_node < mesh.data
+    )
+
+
 def _mesh(job: Job) -> Iterator[tuple[str, Any]]:
     """Degrees of the device mesh; nothing for plain DDP or FSDP."""
     mesh = job.plan.parallelism
     # accelerate's shard size does not count the context-parallel ranks.
     shards = max(1, mesh.shard // mesh.context) if _is_sharded(job) else 1
     if mesh.tensor * mesh.context == 1 and shards in {1, mesh.data}:
+        return
+    if _is_fsdp1_hybrid(job):
         return
     yield "dp_replicate_size", mesh.data // shards
     yield "dp_shard_size", shards
