@@ -99,7 +99,9 @@ def _laws_of(case):
         zero_stage_holds_less,
         dump_and_load,
     ]
-    comparisons.remove(Random(str(case.plan)).choice(comparisons))
+    # Without the path of a model file, so that every checkout checks the same laws.
+    keys = {key: value for key, value in case.plan.items() if key != "model.file"}
+    comparisons.remove(Random(str(keys)).choice(comparisons))
     return [each for each in TRAINING_LAWS if each not in comparisons]
 
 
