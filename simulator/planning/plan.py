@@ -145,7 +145,7 @@ class Plan(PlanFile):
             and mesh.zero == 0
             and mesh.replicas > 1
             and library is None
-            and self.synchronization.spec.reduces_in_step,
+            and not self.synchronization.spec.pushes_in_step,
             "parallelism.recompute": library is not None
             and mesh.recompute == "none"
             and not mesh.layers,

@@ -115,7 +115,9 @@ def _memory_savers(plan: Plan) -> Iterator[Plan]:
     if _may_recompute(plan):
         with suppress(PlanError):
             yield plan.with_recomputation()
-    if "parallelism.zero" not in plan.automatic_keys:
+    # Under a relaxed scheme, each worker's own plan chooses its sharding.
+    is_relaxed = plan.synchronization.spec.is_relaxed
+    if "parallelism.zero" not in plan.automatic_keys or is_relaxed:
         return
     layouts: list[tuple[int, int | None]] = [(1 if mesh.pipeline > 1 else 3, None)]
     if mesh.degrees.plane * mesh.pipeline == mesh.data > per_node > 1:

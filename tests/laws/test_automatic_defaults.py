@@ -1,6 +1,7 @@
 """Automatic defaults fit safely, and never make a device with more memory slower."""
 
 import random
+import tomllib
 
 import pytest
 
@@ -121,3 +122,19 @@ def test_a_pipeline_with_few_samples_that_does_not_fit_is_sharded():
     plan = llama("a100-sxm4-40gb", pipeline=4, global_=32, sequence_length=1024)
     result = simulate(plan.replace(name="llama2-13b"))
     assert (result.plan.batch.micro, result.plan.parallelism.zero) == (1, 1)
+
+
+def test_a_dump_keeps_the_sharding_inside_relaxed_workers_automatic():
+    plan = Plan.from_mapping(
+        {
+            "model": {"name": "llama3-8b", "sequence_length": 2048},
+            "batch": {"global": 16},
+            "synchronization": {"scheme": "local-sgd", "workers": 2},
+            "cluster": {"device": "a100-sxm4-80gb", "nodes": 2, "devices_per_node": 8},
+        }
+    )
+    result = simulate(plan)
+    again = simulate(Plan.from_mapping(tomllib.loads(plan.dump())))
+    assert result.job.plan.parallelism.zero == 3
+    assert again.memory_peak_bytes == result.memory_peak_bytes
+    assert again.step_time_s == result.step_time_s
