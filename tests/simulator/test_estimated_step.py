@@ -1,14 +1,18 @@
 """Estimates on a graph, which the HTML report uses, against the full simulation."""
 
+from contextlib import suppress
+
 import pytest
 
 from rehearsal import Plan, search, simulate
-from rehearsal.simulator.errors import Infeasible
+from rehearsal.simulator.errors import Infeasible, RehearsalError
 from rehearsal.simulator.output.page.variants import variant_method, variants_of
 from rehearsal.simulator.planning.ideal_switch import on_a_switch
+from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.results import estimated_step
 from rehearsal.simulator.prediction.sweeping.measuring import Estimate, measured
 from rehearsal.topologies.units import format_quantity
+from tests.oracles.generator import generate
 
 SLOW_HOST = [{"link": ["host 13", "switch 3"], "factor": 0.1}]
 CROSS_TRAFFIC = [{"from": 0, "to": 13, "rate": "50 Gbit/s"}]
@@ -137,3 +141,33 @@ def test_a_search_marks_its_estimates(searched):
 def test_the_first_change_is_simulated_in_full(searched):
     change = searched.first_change
     assert change.measures.step_time_s == simulate(change.plan).step_time_s
+
+
+def test_an_estimate_keeps_the_automatic_micro_batch_size():
+    plan = plan_on(4).replace({"batch.micro": None, "batch.global": 256})
+    chosen = with_micro_batches(plan)
+    assert chosen.batch.micro != plan.batch.micro
+    assert estimate_step(chosen).job.plan.batch.micro == chosen.batch.micro
+
+
+def test_stages_that_share_nics_are_simulated_in_full():
+    near = {"tensor": 2, "pipeline": 4, "order": "tensor-pipeline-data"}
+    assert estimate_step(plan_on(4, near)) is None
+
+
+@pytest.mark.slow
+def test_estimates_of_generated_plans_are_not_below_the_longest_path():
+    compared = 0
+    for seed in range(500):
+        keys, _ = generate(seed)
+        if "cluster.network.topology" not in keys or "batch.global" not in keys:
+            continue
+        with suppress(RehearsalError):
+            plan = with_micro_batches(Plan.from_mapping({}, keys))
+            if estimate := estimate_step(plan):
+                # Both ignore contention. An estimate may be longer, as all stages get
+                # the worst slowdown, or a little shorter, as near sizes share one.
+                alone = simulate(plan, engine="analytical").step_time_s
+                assert estimate.step_time_s > 0.95 * alone, seed
+                compared += 1
+    assert compared > 30

@@ -31,7 +31,8 @@ def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
         None where that could miss much contention: if messages overlap for longer, or
         the graph carries anything but the plan's own collectives.
     """
-    switched = on_a_switch(plan)
+    # Only the cluster is taken over, to keep the automatic defaults that were chosen.
+    switched = plan.model_copy(update={"cluster": on_a_switch(plan).cluster})
     if not _has_only_collectives(plan) or switched.cluster.has_graph:
         return None
     check_effort(plan)
@@ -41,7 +42,9 @@ def estimate_step(plan: Plan, max_overlap: Ratio) -> Prediction | None:
     pricer = sampled_pricer(plan, stages.pricer, place)
     timed = time_step(replace(stages, plan=switched, pricer=pricer))
     _, timeline = timed.rounds.one_more
-    if _overlap(timeline) > max_overlap:
+    # Stages on one node share its NICs, so their messages may overlap at any time.
+    overlap = 1.0 if pricer.degrees.has_near_stages else _overlap(timeline)
+    if overlap > max_overlap:
         return None
     return prediction_of(timed, "analytical", seed=0)
 
