@@ -27,9 +27,7 @@ from rehearsal import Plan
 RECOMPUTE = {"none": "none", "selective": "attn_only", "full": "full"}
 
 
-def load(
-    checkout: Path, *, has_debug_calls: bool = True
-) -> Callable[[dict[str, Any]], None]:
+def load(checkout: Path, *, has_debug_calls: bool = True) -> Callable[[dict[str, Any]], None]:
     """A function that predicts the time and memory of one `execution`."""
     sys.path.insert(0, str(checkout))
     for name in ("pandas", "psutil"):  # for its command line, not for its model

@@ -28,19 +28,11 @@ LLAMA = {
 WHISPER = {"layers": 32, "attention_heads": 20, "ffn_dim": 5120}
 CONFIGS: dict[str, dict[str, Any]] = {
     "llama-3-8b": LLAMA,
-    "qwen3-30b-a3b": {
-        "model_type": "qwen3_moe",
-        "num_hidden_layers": 48,
-        "head_dim": 128,
-    },
+    "qwen3-30b-a3b": {"model_type": "qwen3_moe", "num_hidden_layers": 48, "head_dim": 128},
     "whisper-large": {
         "model_type": "whisper",
         "d_model": 1280,
-        **{
-            f"{side}_{k}": n
-            for side in ("encoder", "decoder")
-            for k, n in WHISPER.items()
-        },
+        **{f"{side}_{k}": n for side in ("encoder", "decoder") for k, n in WHISPER.items()},
     },
     "clip-b32": {"model_type": "clip"},
     "vit-b16": {"model_type": "vit"},

@@ -15,9 +15,7 @@ from itertools import count
 from measuring import Sample, interleaved, ratios, spread, timed
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
 SIZES = ("64 MiB", "64 kB")
 GOAL = 3  # times as long as one ring
@@ -46,11 +44,7 @@ def predicted(algorithm: str, size: str, hosts: int) -> Callable[[], Sample]:
     network = {"link": "infiniband-hdr", "topology": "random-regular", "degree": 6}
     plan = CollectivePlan.from_mapping(
         {
-            "collective": {
-                "pattern": "all-reduce",
-                "size": size,
-                "algorithm": algorithm,
-            },
+            "collective": {"pattern": "all-reduce", "size": size, "algorithm": algorithm},
             "cluster": {
                 "device": "a100-sxm4-80gb",
                 "nodes": hosts,

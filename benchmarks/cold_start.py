@@ -21,18 +21,9 @@ PLAN = ROOT / "plans" / "gpt-175b-512gpu.toml"
 ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
 SIMULATE = [sys.executable, "-m", "rehearsal"]
 PAIRS = {
-    "a prediction": (
-        [*SIMULATE, str(PLAN)],
-        [sys.executable, "-c", "import numpy, simpy"],
-    ),
-    "a search": (
-        [*SIMULATE, "search", str(PLAN), "--fresh"],
-        [*SIMULATE, str(PLAN)],
-    ),
-    "--help": (
-        [*SIMULATE, "--help"],
-        [sys.executable, "-c", "pass"],
-    ),
+    "a prediction": ([*SIMULATE, str(PLAN)], [sys.executable, "-c", "import numpy, simpy"]),
+    "a search": ([*SIMULATE, "search", str(PLAN), "--fresh"], [*SIMULATE, str(PLAN)]),
+    "--help": ([*SIMULATE, "--help"], [sys.executable, "-c", "pass"]),
 }
 
 
@@ -57,8 +48,7 @@ def _compare(name: str, ours: list[str], bare: list[str], repeats: int) -> None:
     print(f"  simulate {' '.join(ours[3:])}  against  python {' '.join(bare[1:])}")
     for kind in ("cpu", "wall"):
         times = {
-            run: [1e3 * getattr(sample, kind) for sample in each]
-            for run, each in samples.items()
+            run: [1e3 * getattr(sample, kind) for sample in each] for run, each in samples.items()
         }
         ratio = ratios(times["ours"], times["bare"])
         print(f"  {kind:<5} simulate {spread(times['ours'], '.0f')} ms")

@@ -134,9 +134,7 @@ def compare(ranks: int, repeats: int, referee: Path | None) -> list[str]:
     outcomes = Outcomes()
     runs: dict[str, Callable[[], Sample]] = fluid_runs(router, ranks, outcomes)
     job = placed(router, ranks)
-    runs["expanded"] = partial(
-        timed, partial(run, "expanded", lambda: job, outcomes, 1, messages)
-    )
+    runs["expanded"] = partial(timed, partial(run, "expanded", lambda: job, outcomes, 1, messages))
     runs["bare SimPy"] = partial(timed, partial(bare_loop, messages))
     if referee:
         times: dict[str, float] = {}
@@ -194,9 +192,7 @@ def network_of(family: str, ranks: int) -> Wiring:
     return Wiring(network=network, paths=usual_paths(network))
 
 
-def fluid_runs(
-    router: Router, ranks: int, outcomes: Outcomes
-) -> dict[str, Callable[[], Sample]]:
+def fluid_runs(router: Router, ranks: int, outcomes: Outcomes) -> dict[str, Callable[[], Sample]]:
     """Fluid form from rounds on, with routes given, and placed before."""
     job = placed(router, ranks)
     ends = [(rank, (rank + 1) % ranks) for rank in range(ranks)]
@@ -220,11 +216,7 @@ def placed(router: Router, ranks: int) -> Traffic:
 
 
 def run(
-    name: str,
-    make: Callable[[], Traffic],
-    outcomes: Outcomes,
-    loops: int,
-    count: int,
+    name: str, make: Callable[[], Traffic], outcomes: Outcomes, loops: int, count: int
 ) -> float:
     """Run the all-reduce a few times; return what the sample is to count."""
     for _ in range(loops):
@@ -292,9 +284,7 @@ def processor() -> str:
 
 def simgrid_version(referee: Path) -> str:
     """Version that SimGrid tells."""
-    told = subprocess.run(
-        [str(referee), "--version"], check=False, capture_output=True, text=True
-    )
+    told = subprocess.run([str(referee), "--version"], check=False, capture_output=True, text=True)
     words = (told.stdout + told.stderr).split()
     return words[words.index("version") + 1]
 

@@ -43,11 +43,7 @@ def draw_model(rng: Random) -> tuple[dict[str, Any], list[int]]:
         return {"family": family, "widths": widths}, [64, 128, 256, 512]
     if family == "resnet":
         name, image = rng.choice(["resnet18", "resnet34"]), rng.choice([32, 64, 96])
-        return {"name": name, "image": image, "thinning": rng.choice([2, 4])}, [
-            4,
-            8,
-            16,
-        ]
+        return {"name": name, "image": image, "thinning": rng.choice([2, 4])}, [4, 8, 16]
     hidden = rng.choice([128, 192, 256, 384])
     model = {
         "family": family,

@@ -39,23 +39,17 @@ def timed(function: Callable[[], float]) -> Sample:
 def process(command: Sequence[str], *, environment: Mapping[str, str]) -> Sample:
     """Run a whole process and wait for it; CPU is user and system time of it all."""
     wall = time.perf_counter()
-    child = subprocess.Popen(
-        command, stdout=subprocess.DEVNULL, env={**os.environ, **environment}
-    )
+    child = subprocess.Popen(command, stdout=subprocess.DEVNULL, env={**os.environ, **environment})
     _, status, usage = os.wait4(child.pid, 0)
     wall = time.perf_counter() - wall
     child.returncode = os.waitstatus_to_exitcode(status)
     if child.returncode:
         raise subprocess.CalledProcessError(child.returncode, command)
     unit = 1 if sys.platform == "darwin" else 1024
-    return Sample(
-        usage.ru_utime + usage.ru_stime, wall, peak_rss=unit * usage.ru_maxrss
-    )
+    return Sample(usage.ru_utime + usage.ru_stime, wall, peak_rss=unit * usage.ru_maxrss)
 
 
-def interleaved(
-    runs: Mapping[str, Callable[[], Sample]], repeats: int
-) -> dict[str, list[Sample]]:
+def interleaved(runs: Mapping[str, Callable[[], Sample]], repeats: int) -> dict[str, list[Sample]]:
     """Take every run in turn, once unrecorded and then `repeats` times."""
     samples: dict[str, list[Sample]] = {name: [] for name in runs}
     for repeat in range(repeats + 1):

@@ -84,18 +84,14 @@ def main() -> None:
     """Measure, and print times and ratios."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument(
-        "--engine", choices=["analytical", "event"], default="analytical"
-    )
+    parser.add_argument("--engine", choices=["analytical", "event"], default="analytical")
     parser.add_argument("--calculon", type=Path, help="a checkout of Calculon")
     options = parser.parse_args()
     print(f"{options.repeats} repeats, median (min … max)")
     with ProcessPoolExecutor(1, max_tasks_per_child=1) as pool:
         for schedule in VIRTUAL_STAGES:
             repeats = [
-                pool.submit(
-                    measure, schedule, options.engine, options.calculon
-                ).result()
+                pool.submit(measure, schedule, options.engine, options.calculon).result()
                 for _ in range(options.repeats)
             ]
             times = {name: [each[name] for each in repeats] for name in repeats[0]}

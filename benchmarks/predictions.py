@@ -143,9 +143,7 @@ def calculon(checkout: Path, plan: Plan) -> Callable[[], float]:
     return run
 
 
-def compare(
-    title: str, runs: dict[str, Callable[[], float]], yardstick: str, repeats: int
-) -> None:
+def compare(title: str, runs: dict[str, Callable[[], float]], yardstick: str, repeats: int) -> None:
     """Print CPU time of each run, and its ratio to the yardstick."""
     steps: dict[str, Callable[[], Sample]] = {
         name: lambda run=run: timed(run) for name, run in runs.items()
@@ -154,8 +152,7 @@ def compare(
         steps[yardstick] = lambda: process(IMPORTS, environment={})
     samples = interleaved(steps, repeats)
     times = {
-        name: [1e3 * each.cpu / each.count for each in found]
-        for name, found in samples.items()
+        name: [1e3 * each.cpu / each.count for each in found] for name, found in samples.items()
     }
     print(f"{title}, {repeats} repeats, median (min … max)")
     for name, each in times.items():

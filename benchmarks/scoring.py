@@ -43,13 +43,8 @@ def main() -> None:
         given.repeats,
     )
     score = [sample.cpu for sample in samples["score"]]
-    cold = [
-        (a.cpu + b.cpu) / 2
-        for a, b in zip(samples["before"], samples["after"], strict=True)
-    ]
-    print(
-        f"{len(files)} files, {given.repeats} repeats, median (min … max) of CPU time"
-    )
+    cold = [(a.cpu + b.cpu) / 2 for a, b in zip(samples["before"], samples["after"], strict=True)]
+    print(f"{len(files)} files, {given.repeats} repeats, median (min … max) of CPU time")
     print(f"  a cold prediction  {spread(cold)} s")
     print(f"  all scores         {spread(score)} s")
     print(f"  ratio              {spread(ratios(score, cold), '.1f')}")

@@ -247,9 +247,7 @@ def busiest_gpu(plan: Plan) -> float:
     return plan.num_microbatches * max(ranks)
 
 
-def fastest(
-    plan: Plan, layouts: Iterable[Layout], best: float = inf
-) -> tuple[float, Layout]:
+def fastest(plan: Plan, layouts: Iterable[Layout], best: float = inf) -> tuple[float, Layout]:
     """Step time of the fastest layout that safely fits, if it beats `best`."""
     capacity, winner = plan.build_cluster().device.memory, {}
     plans = [(each, with_layout(plan, each)) for each in layouts]
@@ -338,9 +336,7 @@ def main() -> None:
     parser.add_argument("--first", type=int, default=0, help="seed of the first job")
     parser.add_argument("--layouts", type=int, default=500)
     parser.add_argument("--cache", type=Path, help="JSON file of the best samples")
-    parser.add_argument(
-        "--published", action="store_const", const=published, dest="run"
-    )
+    parser.add_argument("--published", action="store_const", const=published, dest="run")
     parser.add_argument("--speed", action="store_const", const=speed, dest="run")
     options = parser.parse_args()
     if options.run:

@@ -92,11 +92,7 @@ def _parameters(rng: np.random.Generator) -> tuple[str, dict[str, Any]]:
             "probability": float(rng.uniform(0.1, 0.9)),
             "seed": upto(0, 999),
         },
-        "random-regular": {
-            "hosts": upto(4, 32),
-            "degree": upto(2, 5),
-            "seed": upto(0, 999),
-        },
+        "random-regular": {"hosts": upto(4, 32), "degree": upto(2, 5), "seed": upto(0, 999)},
         "star": {"hosts": upto(2, 24)},
         "full": {"hosts": upto(2, 12)},
         "torus": {"shape": shape},
@@ -112,18 +108,8 @@ def _parameters(rng: np.random.Generator) -> tuple[str, dict[str, Any]]:
             "cores_per_spine": upto(1, 3),
             "oversubscription": float(upto(1, 3)),
         },
-        "rail-optimized": {
-            "servers": upto(2, 6),
-            "rails": upto(1, 4),
-            **spines,
-            **fabric,
-        },
-        "dragonfly": {
-            "a": upto(2, 4),
-            "h": upto(1, 2),
-            "p": upto(1, 3),
-            "g": upto(2, 5),
-        },
+        "rail-optimized": {"servers": upto(2, 6), "rails": upto(1, 4), **spines, **fabric},
+        "dragonfly": {"a": upto(2, 4), "h": upto(1, 2), "p": upto(1, 3), "g": upto(2, 5)},
     }
     family = str(rng.choice(sorted(families)))
     return family, families[family]
@@ -137,17 +123,13 @@ def _factors(count: int, rng: np.random.Generator) -> Floats:
     return factors
 
 
-def _flows(
-    kind: str, network: Network, latency: Floats, rng: np.random.Generator
-) -> list[Flow]:
+def _flows(kind: str, network: Network, latency: Floats, rng: np.random.Generator) -> list[Flow]:
     """Draw flows between different hosts, of which some start at once."""
     count = int(rng.integers(2, MOST_FLOWS + 1))
     sender = rng.integers(0, network.num_hosts, count)
     further = rng.integers(1, network.num_hosts, count)
     pairs = np.stack([sender, (sender + further) % network.num_hosts], 1)
-    single = routes(
-        network, pairs, spread="one" if rng.random() < 0.5 else "hashed", seed=count
-    )
+    single = routes(network, pairs, spread="one" if rng.random() < 0.5 else "hashed", seed=count)
     found = routes(network, pairs, spread="split") if kind == "splits" else single
     start = rng.uniform(0.0, 0.2, count) * (rng.random(count) < 0.7)
     size = 10.0 ** rng.uniform(5.0, 9.0, count)

@@ -33,10 +33,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network import FluidNetwork
 
 MODEL = ("network/model:CM02", "network/crosstraffic:0", "network/TCP-gamma:0")
-PRECISION = {
-    "default": (),
-    "fine": ("maxmin/precision:1e-9", "surf/precision:1e-12"),
-}
+PRECISION = {"default": (), "fine": ("maxmin/precision:1e-9", "surf/precision:1e-12")}
 WORST = 5  # cases that are written out
 
 
@@ -95,9 +92,7 @@ def fluid_ends(case: Case) -> list[float]:
     return ends
 
 
-def referee_ends(
-    referee: Path, drawn: list[Case], precision: Sequence[str]
-) -> list[list[float]]:
+def referee_ends(referee: Path, drawn: list[Case], precision: Sequence[str]) -> list[list[float]]:
     """End of each flow of each case in SimGrid [s]."""
     command = [str(referee), "--log=root.t:critical"]
     command += [f"--cfg={each}" for each in (*MODEL, *precision)]
@@ -134,13 +129,7 @@ def differences(
         relative = np.abs(took - expected) / expected
         flow = int(relative.argmax())
         found.append(
-            Difference(
-                float(relative[flow]),
-                case,
-                flow,
-                float(took[flow]),
-                float(expected[flow]),
-            )
+            Difference(float(relative[flow]), case, flow, float(took[flow]), float(expected[flow]))
         )
     return sorted(found, key=lambda each: -each.relative)
 

@@ -31,9 +31,7 @@ def written(router: Wiring, ranks: int) -> str:
     return "\n".join(lines)
 
 
-def referee_run(
-    referee: Path, network: str, size: float, times: dict[str, float]
-) -> Sample:
+def referee_run(referee: Path, network: str, size: float, times: dict[str, float]) -> Sample:
     """Run SimGrid's side; the sample is the CPU time of its run without the start.
 
     Args:
@@ -44,8 +42,6 @@ def referee_run(
     """
     command = [str(referee), f"{size:.0f}", "--log=root.thres:error"]
     command += [f"--cfg={each}" for each in (*MODEL, *PRECISION)]
-    done = subprocess.run(
-        command, input=network, check=True, capture_output=True, text=True
-    )
+    done = subprocess.run(command, input=network, check=True, capture_output=True, text=True)
     times["SimGrid"], cpu, messages = map(float, done.stdout.split())
     return Sample(cpu, cpu, messages)

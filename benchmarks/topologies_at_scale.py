@@ -68,27 +68,17 @@ CASES = {
     "fat-tree-16k": Case(
         h100_plan("llama3-405b", 2048, 4096, DENSE, topology="fat-tree", k=22), 10
     ),
-    "rails-16k": Case(
-        h100_plan("llama3-405b", 2048, 4096, DENSE, groups=64, **RAILS), 10
-    ),
-    "rails-100k": Case(
-        h100_plan("llama3-405b", 12800, 25600, DENSE, groups=400, **RAILS), 40
-    ),
-    "experts-on-rails": Case(
-        h100_plan("deepseek-v3", 128, 7680, DEEPSEEK, groups=4, **RAILS), 10
-    ),
-    "experts-hashed-paths": Case(
-        h100_plan("qwen3-235b-a22b", 64, 2048, QWEN, **HASHED), 20
-    ),
+    "rails-16k": Case(h100_plan("llama3-405b", 2048, 4096, DENSE, groups=64, **RAILS), 10),
+    "rails-100k": Case(h100_plan("llama3-405b", 12800, 25600, DENSE, groups=400, **RAILS), 40),
+    "experts-on-rails": Case(h100_plan("deepseek-v3", 128, 7680, DEEPSEEK, groups=4, **RAILS), 10),
+    "experts-hashed-paths": Case(h100_plan("qwen3-235b-a22b", 64, 2048, QWEN, **HASHED), 20),
     "experts-hashed-rails": Case(
         h100_plan("deepseek-v3", 128, 7680, DEEPSEEK, groups=4, **RAILS, **ECMP), 20
     ),
     "rails-failed-cable": Case(
         h100_plan("llama3-405b", 2048, 4096, DENSE, groups=64, **RAILS, **FAILED), 10
     ),
-    "dragonfly-100k": Case(
-        h100_plan("llama3-405b", 12800, 25600, DENSE, **DRAGONFLY), 40
-    ),
+    "dragonfly-100k": Case(h100_plan("llama3-405b", 12800, 25600, DENSE, **DRAGONFLY), 40),
     "search-on-a-fat-tree": Case(
         h100_plan("qwen3-235b-a22b", 64, 2048, QWEN, topology="fat-tree", k=8),
         60,
@@ -100,9 +90,7 @@ CASES = {
         ("{plan}", "--html", "{folder}/page.html"),
     ),
     "learn-200-workers": Case(
-        Plan.load(ROOT / "plans" / "downpour-distbelief-1000machines.toml"),
-        25,
-        ("learn", "{plan}"),
+        Plan.load(ROOT / "plans" / "downpour-distbelief-1000machines.toml"), 25, ("learn", "{plan}")
     ),
 }
 

@@ -129,9 +129,7 @@ def _plan(config: Config, library: str, recompute: str = "none") -> Iterator[Pla
 
 def block_errors(config: Config, *, is_autocast: bool = False) -> Errors:
     """Errors of the blocks' saved bytes and launches, in bf16 or under autocast."""
-    module, inputs = build_without_data(
-        lambda _: (_module(config), _inputs(config)), _MICRO_BATCH
-    )
+    module, inputs = build_without_data(lambda _: (_module(config), _inputs(config)), _MICRO_BATCH)
     trace = record(module, inputs, "autocast" if is_autocast else "bf16")
     inside = {index for index, each in enumerate(trace.segments) if each.path}
     saved = sum(size for i, size in enumerate(trace.saved_bytes()) if i in inside)
@@ -181,9 +179,7 @@ class _LiveBytes(TorchDispatchMode):
     def _free(self, key: int) -> None:
         self.now -= self.sizes.pop(key)
 
-    def __torch_dispatch__(
-        self, op: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if DTensor in types:  # it comes back with the local shards
             return NotImplemented
         result = op(*args, **(kwargs or {}))
@@ -252,9 +248,7 @@ def _fake_ranks(live: _LiveBytes) -> Iterator[DeviceMesh]:
     concatenate = staticmethod(_untraced(DeviceMesh._concatenate))
     masking = transformers.masking_utils
     with ExitStack() as stack:
-        torch.distributed.init_process_group(
-            "fake", rank=0, world_size=_RANKS, store=FakeStore()
-        )
+        torch.distributed.init_process_group("fake", rank=0, world_size=_RANKS, store=FakeStore())
         stack.callback(torch.distributed.destroy_process_group)
         mesh = init_device_mesh("cpu", (_RANKS,))
         for manager in (
@@ -263,9 +257,7 @@ def _fake_ranks(live: _LiveBytes) -> Iterator[DeviceMesh]:
             patch.object(functional, "dropout", _dropout),
             patch.object(torch.UntypedStorage, "resize_", resized),
             # DTensor infers shapes on global tensors, which take no memory.
-            patch.object(
-                ShardingPropagator, "_propagate_tensor_meta_non_cached", propagate
-            ),
+            patch.object(ShardingPropagator, "_propagate_tensor_meta_non_cached", propagate),
             patch.object(DeviceMesh, "_concatenate", concatenate),
             # transformers would notice the fake tensors and always build a mask.
             patch.object(masking, "is_tracing", lambda *_: False),

@@ -33,11 +33,7 @@ def plan(*, is_on_graph: bool) -> Plan:
             "model": {"name": "alexnet"},
             "batch": {"global": 128 * WORKERS, "micro": 128},
             "training": {"precision": "fp32", "optimizer": "sgd"},
-            "synchronization": {
-                "scheme": "asynchronous",
-                "servers": 64,
-                "dedicated_servers": True,
-            },
+            "synchronization": {"scheme": "asynchronous", "servers": 64, "dedicated_servers": True},
             "cluster": {
                 "device": "k40",
                 "nodes": WORKERS,
@@ -54,18 +50,14 @@ def main() -> None:
     parser.add_argument("--fat-tree", action="store_true")
     arguments = parser.parse_args()
     repeats = arguments.repeats
-    setting = setting_of(
-        plan(is_on_graph=arguments.fat_tree), engine="event", seed=0, profile=None
-    )
+    setting = setting_of(plan(is_on_graph=arguments.fat_tree), engine="event", seed=0, profile=None)
 
     def run() -> float:
         return sum(worker.steps for worker in Asynchronous(setting).simulate().workers)
 
     count = int(run())
     loop = bare_loop(TIMEOUTS * count, WORKERS)
-    samples = interleaved(
-        {"updates": lambda: timed(run), "bare": lambda: timed(loop)}, repeats
-    )
+    samples = interleaved({"updates": lambda: timed(run), "bare": lambda: timed(loop)}, repeats)
     speed = rates(samples["updates"])
     bare = [rate / TIMEOUTS for rate in rates(samples["bare"])]
     print(f"{count:,} updates, {repeats} repeats, median (min … max)")

@@ -123,9 +123,7 @@ class Device:
         """A function that replays `step` as a CUDA graph; on a CPU, `step` itself."""
         return step
 
-    def in_background(
-        self, work: Callable[[], object], tensor: Tensor
-    ) -> Future[Tensor]:
+    def in_background(self, work: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
         """Launch `work` on `tensor` beside the current stream; a CPU runs it now."""
         work()
         future: Future[Tensor] = Future()
@@ -142,9 +140,7 @@ class Device:
     ) -> Sequence[Tensor]:
         """Gradients of `heads`; `of` may be merged over several blocks of keys."""
         kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu_backward  # noqa: SLF001
-        return tuple(
-            kernel(grad, *heads, of.output, of.lse, 0.0, is_causal, scale=scale)
-        )
+        return tuple(kernel(grad, *heads, of.output, of.lse, 0.0, is_causal, scale=scale))
 
     def name(self) -> str:
         """Product name."""
@@ -260,9 +256,7 @@ class Cuda(Device):
         return replay
 
     @override
-    def in_background(
-        self, work: Callable[[], object], tensor: Tensor
-    ) -> Future[Tensor]:
+    def in_background(self, work: Callable[[], object], tensor: Tensor) -> Future[Tensor]:
         if self._background is None:
             self._background = torch.cuda.Stream()
         self._background.wait_stream(torch.cuda.current_stream())

@@ -29,11 +29,7 @@ from rehearsal.calibration.devices import device_of
 from rehearsal.calibration.machine.calibrate import calibrate
 from rehearsal.calibration.machine.copies import copies, narrow_products
 from rehearsal.calibration.machine.shapes import GRIDS
-from rehearsal.calibration.machine.split_runs import (
-    built_in_plans,
-    outcome_of,
-    shares_gpus,
-)
+from rehearsal.calibration.machine.split_runs import built_in_plans, outcome_of, shares_gpus
 from rehearsal.calibration.machine.studied_networks import STUDIES
 from rehearsal.calibration.machine.sweep import to_stderr
 from rehearsal.calibration.machine.table_of_steps import steps_table, summaries
@@ -177,18 +173,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     default="gpu",
     help="Set of problem sizes to benchmark.",
 )
-def _suite(
-    folder: Path, plans: Sequence[str], budget: Seconds, device: Device, grid: str
-) -> int:
+def _suite(folder: Path, plans: Sequence[str], budget: Seconds, device: Device, grid: str) -> int:
     """Calibrate this node, validate plans on it, and write a profile and a score file.
 
     Without plans, every kind of parallelism is validated on a small model. Exits with
     code 1 if a part failed.
     """
     if not device_of(device).count():
-        problem = (
-            "torch finds no NVIDIA GPU; use --device cpu --grid toy to run without one"
-        )
+        problem = "torch finds no NVIDIA GPU; use --device cpu --grid toy to run without one"
         raise click.UsageError(problem)
     if launch_of() is not None:
         raise click.UsageError("the suite starts its own ranks; run it as one process")
@@ -201,14 +193,10 @@ def _suite(
         predicted = f", predicted {row['predicted']}" if "predicted" in row else ""
         click.echo(f"{row['split']}: {row['step']} on {row['backend']}{predicted}")
     for row in results["summary"]:
-        click.echo(
-            f"{row['of']}: median error {row['median_error']:.1%} of {row['rows']}"
-        )
+        click.echo(f"{row['of']}: median error {row['median_error']:.1%} of {row['rows']}")
     for line in results["failed"]:
         click.echo(f"FAILED {line}")
-    click.echo(
-        f"details and {len(results['skipped'])} skipped items: {folder / RESULTS}"
-    )
+    click.echo(f"details and {len(results['skipped'])} skipped items: {folder / RESULTS}")
     return 1 if results["failed"] else 0
 
 

@@ -34,13 +34,7 @@ from rehearsal.models.module_names import (
     modules_of,
     names_of,
 )
-from rehearsal.models.operators import (
-    Elementwise,
-    Embedding,
-    Linear,
-    Operator,
-    Split,
-)
+from rehearsal.models.operators import Elementwise, Embedding, Linear, Operator, Split
 
 Matrices = Literal["all", "all-linear", "attention", "mlp", "qkv"]
 """Groups of LoRA targets."""
@@ -75,9 +69,7 @@ def with_adapters(
         ValueError: nothing is targeted; the message begins with the key.
     """
     if model.shape is None:
-        raise ValueError(
-            f"adapter_rank: LoRA is supported only for transformers, not {model.name}"
-        )
+        raise ValueError(f"adapter_rank: LoRA is supported only for transformers, not {model.name}")
     targets = (matrices,) if isinstance(matrices, str) else matrices
     lora = _Lora(model, rank, frozenset(targets), is_compiled, is_fused)
     layers = {layer: lora.adapted(layer) for layer in dict.fromkeys(model.layers)}
@@ -195,9 +187,7 @@ def _frozen(operator: Operator) -> Operator:
 def _adapter(matrix: Linear, rank: int, *, keeps_input: bool) -> Iterator[Operator]:
     """LoRA's A and B for one weight."""
     name, rows = f"{matrix.name} adapter", matrix.rows
-    down = Linear(
-        f"{name} down", rows, matrix.inner, rank, bias=False, keeps_input=keeps_input
-    )
+    down = Linear(f"{name} down", rows, matrix.inner, rank, bias=False, keeps_input=keeps_input)
     up = Linear(f"{name} up", rows, rank, matrix.columns, bias=False)
     yield replace(down, split=Split.ROW) if matrix.split is Split.ROW else down
     yield replace(up, split=Split.COLUMN) if matrix.split is Split.COLUMN else up

@@ -23,23 +23,12 @@ from rehearsal.models.kernel_bytes import (
 )
 from rehearsal.models.key_choice import choice_of_keys
 from rehearsal.models.modeling import Modeling
-from rehearsal.models.operators import (
-    BatchedProduct,
-    Elementwise,
-    Linear,
-    Operator,
-    Split,
-)
+from rehearsal.models.operators import BatchedProduct, Elementwise, Linear, Operator, Split
 from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.models.transformer_elements import dropout, inner_norm, norm_of, vectors
 from rehearsal.models.transformer_shape import TransformerShape
 
-_SOFTMAX_APART = {
-    "eager": 0,
-    "fused-norm": 0,
-    "huggingface": 4,
-    "huggingface-autocast": 4,
-}
+_SOFTMAX_APART = {"eager": 0, "fused-norm": 0, "huggingface": 4, "huggingface-autocast": 4}
 """By whose kernels, bytes a number from which none joins the softmax to its mask."""
 
 
@@ -117,13 +106,7 @@ def project(shape: TransformerShape, width: int) -> tuple[Operator, ...]:
             function=JoinedHeads(),
         ),
         Linear(
-            "projection",
-            tokens,
-            width,
-            shape.hidden,
-            bias=bias,
-            split=Split.ROW,
-            casts_input=True,
+            "projection", tokens, width, shape.hidden, bias=bias, split=Split.ROW, casts_input=True
         ),
     )
 
@@ -211,15 +194,11 @@ def _with_mask(layout: Elementwise, shape: TransformerShape) -> Elementwise:
     elements = tokens * (tokens + repeated * (shape.head + shape.value))
     size = 2.0 * elements * shape.masked_share
     return replace(
-        layout,
-        forward_bytes=layout.forward_bytes + size,
-        kept_bytes=layout.kept_bytes + size,
+        layout, forward_bytes=layout.forward_bytes + size, kept_bytes=layout.kept_bytes + size
     )
 
 
-def _in_transformers(
-    layout: Elementwise, shape: TransformerShape, code: Modeling
-) -> Elementwise:
+def _in_transformers(layout: Elementwise, shape: TransformerShape, code: Modeling) -> Elementwise:
     """RoPE and the layout of q, k and v with the operators of transformers.
 
     SDPA saves q, k and v as they are. If v is a view of a fused projection, that keeps
@@ -282,13 +261,7 @@ def core_attention(
     drop = dropout("attention dropout", scores, Split.INNER, scores_row=tokens)
     return (
         BatchedProduct(
-            "scores",
-            tokens,
-            tokens,
-            key_width,
-            heads,
-            saved_elements=0,
-            is_core_attention=True,
+            "scores", tokens, tokens, key_width, heads, saved_elements=0, is_core_attention=True
         ),
         _softmax(shape),
         *((drop,) if has_dropout else ()),

@@ -25,13 +25,7 @@ from rehearsal.models.convolutional.blocks import Maps, thinned
 from rehearsal.models.convolutional.path import Path
 from rehearsal.models.functions import Contrast, Pool
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.operators import (
-    Elementwise,
-    LocallyConnected,
-    Sliding,
-    Split,
-    Window,
-)
+from rehearsal.models.operators import Elementwise, LocallyConnected, Sliding, Split, Window
 
 IMAGE = Maps(3, 200, 200)
 _CONTRAST = 5  # side of the neighbourhood that normalises a place

@@ -27,11 +27,7 @@ from rehearsal.models.published import PUBLISHED
 from rehearsal.models.recommendation import with_own_kernel
 from rehearsal.models.transformer import Family as TransformerFamily
 from rehearsal.models.transformer import transformer
-from rehearsal.models.transformer_overrides import (
-    free_shape,
-    needed_keys,
-    replaced_shape,
-)
+from rehearsal.models.transformer_overrides import free_shape, needed_keys, replaced_shape
 from rehearsal.models.transformer_shape import Kernels as TransformerKernels
 
 MLP_KEYS = ("widths",)
@@ -165,9 +161,7 @@ def _free(name: str, family: object, changes: dict[str, object]) -> Model:
         kernels = changes.pop("kernels", None)
         refuse_unknown("lstm", changes, allowed=LSTM_KEYS)
         require("lstm", changes, LSTM_KEYS)
-        layers, hidden, steps, vocabulary = (
-            integer(key, changes[key]) for key in LSTM_KEYS
-        )
+        layers, hidden, steps, vocabulary = (integer(key, changes[key]) for key in LSTM_KEYS)
         model = lstm(name, LstmShape(layers, hidden, steps, vocabulary))
         return model if kernels is None else _with_kernels(model, kernels)
     return transformer(name, free_shape(str(family), changes))

@@ -32,20 +32,12 @@ OUTPUT_GROUPS = "output groups"
 """Name of an operator that no tensor rank divides."""
 
 
-def compressed_attention(
-    shape: TransformerShape, compression: Compression
-) -> tuple[Operator, ...]:
+def compressed_attention(shape: TransformerShape, compression: Compression) -> tuple[Operator, ...]:
     """Queries, the shared vector, its compression, attention, and both projections."""
     tokens, hidden, width = shape.sequence_length, shape.hidden, shape.head
     rank, heads = compression.query_rank, shape.heads * width
     narrow = compression.output_groups * compression.output_rank
-    groups = Linear(
-        OUTPUT_GROUPS,
-        tokens,
-        heads // compression.output_groups,
-        narrow,
-        bias=False,
-    )
+    groups = Linear(OUTPUT_GROUPS, tokens, heads // compression.output_groups, narrow, bias=False)
     attention = FlashAttention(
         "attention",
         shape.heads,
@@ -79,9 +71,7 @@ def _kept(shape: TransformerShape, compression: Compression) -> float:
     return min(kept + (1 - max(1 - chosen / tokens, 0) ** 2) / rate, 1.0)
 
 
-def _compressor(
-    shape: TransformerShape, compression: Compression
-) -> tuple[Operator, ...]:
+def _compressor(shape: TransformerShape, compression: Compression) -> tuple[Operator, ...]:
     """Vectors for several tokens, and the choice among them where there is one.
 
     Where it is made, neighbouring vectors overlap, which takes twice as many features.
@@ -97,9 +87,7 @@ def _compressor(
         *_compressed("index compressor", shape, rate, 2 * inner, inner),
         Linear("index queries", tokens, rank, queries, bias=False, keeps_input=False),
         replace(weights, keeps_input=False),
-        KeyScores(
-            "index scores", indexer.heads, tokens, inner, compression.chosen, rate
-        ),
+        KeyScores("index scores", indexer.heads, tokens, inner, compression.chosen, rate),
     )
 
 

@@ -12,13 +12,7 @@ from rehearsal.models.functions import Addition, Routing
 from rehearsal.models.kernel_bytes import TRANSFORMERS_COMBINE, TRANSFORMERS_DISPATCH
 from rehearsal.models.mixture import ExpertLinear, TokenExchange
 from rehearsal.models.operators import Elementwise, Linear, Operator, Split
-from rehearsal.models.transformer_elements import (
-    activation,
-    gate,
-    norm,
-    norm_of,
-    vectors,
-)
+from rehearsal.models.transformer_elements import activation, gate, norm, norm_of, vectors
 from rehearsal.models.transformer_shape import Experts, TransformerShape
 
 _ROUTING_LAUNCHES = (6, 4)
@@ -26,9 +20,7 @@ _GROUPED_ROUTING_LAUNCHES = (19, 13)
 """Of the fp32 routers in transformers, which first choose groups of experts."""
 
 
-def feed_forward(
-    shape: TransformerShape, *, keeps_input: bool = True
-) -> tuple[Operator, ...]:
+def feed_forward(shape: TransformerShape, *, keeps_input: bool = True) -> tuple[Operator, ...]:
     """The two matrices and what is between them.
 
     Args:
@@ -160,9 +152,7 @@ def _routing(scores: int, upcast: int, function: Routing) -> Elementwise:
     )
 
 
-def _routed(
-    shape: TransformerShape, experts: Experts, width: int
-) -> tuple[Operator, ...]:
+def _routed(shape: TransformerShape, experts: Experts, width: int) -> tuple[Operator, ...]:
     """Both products of the chosen experts, and the activation between them.
 
     Args:
@@ -207,7 +197,5 @@ def _shared(shape: TransformerShape, experts: Experts) -> tuple[Operator, ...]:
         *_dense(shape, experts.shared, "shared ", keeps_input=False),
         *((weight, scale) if experts.has_shared_gate else ()),
         # Reads two and writes one; its gradient goes to both as it is.
-        Elementwise(
-            "shared sum", 6.0 * elements, 0.0, launches=(1, 0), function=Addition()
-        ),
+        Elementwise("shared sum", 6.0 * elements, 0.0, launches=(1, 0), function=Addition()),
     )

@@ -45,22 +45,14 @@ class Moved(NamedTuple):
             self.forward + other.forward,
             self.backward + other.backward,
             self.kept + other.kept,
-            (
-                self.launches[0] + other.launches[0],
-                self.launches[1] + other.launches[1],
-            ),
+            (self.launches[0] + other.launches[0], self.launches[1] + other.launches[1]),
             max(self.temporary, other.temporary),
         )
 
 
 NOTHING = Moved(0.0, 0.0, 0.0, (0, 0))
 
-_APART: tuple[Kernels, ...] = (
-    "eager",
-    "fused-norm",
-    "huggingface",
-    "huggingface-autocast",
-)
+_APART: tuple[Kernels, ...] = ("eager", "fused-norm", "huggingface", "huggingface-autocast")
 """One kernel for each operation of PyTorch, but perhaps for the norm."""
 
 # Reads and writes once; backward reads input and gradient and writes one, then reads

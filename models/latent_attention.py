@@ -40,20 +40,12 @@ def _gated(shape: TransformerShape, latent: Latent) -> tuple[Operator, ...]:
     tokens, hidden = shape.sequence_length, shape.hidden
     width = shape.heads * latent.value_width
     gates = Linear(
-        "gates",
-        tokens,
-        hidden,
-        width,
-        bias=False,
-        split=Split.COLUMN,
-        keeps_input=False,
+        "gates", tokens, hidden, width, bias=False, split=Split.COLUMN, keeps_input=False
     )
     return gates, output_gate(tokens * width)
 
 
-def _queries_and_latent(
-    shape: TransformerShape, latent: Latent
-) -> tuple[Operator, ...]:
+def _queries_and_latent(shape: TransformerShape, latent: Latent) -> tuple[Operator, ...]:
     """Operators that make the queries, and the latent vector of keys and values."""
     tokens, hidden = shape.sequence_length, shape.hidden
     rank, queries = latent.query_rank, shape.heads * latent.key_width
@@ -61,15 +53,7 @@ def _queries_and_latent(
     bias = shape.traits.qkv_bias
     down = Linear("down projection", tokens, hidden, down_width, bias=bias)
     if not rank:
-        up = Linear(
-            "q",
-            tokens,
-            hidden,
-            queries,
-            bias=False,
-            split=Split.COLUMN,
-            keeps_input=False,
-        )
+        up = Linear("q", tokens, hidden, queries, bias=False, split=Split.COLUMN, keeps_input=False)
         return down, up
     function = Normalisation("rms", rank)
     return (
@@ -109,7 +93,5 @@ def _layout(shape: TransformerShape, latent: Latent) -> Elementwise:
         kept_bytes=2.0 * tokens * saved,
         split=Split.INNER,
         launches=(3, 3) if is_fused else (18, 26),
-        function=LatentHeads(
-            latent.plain_width, latent.rotary_width, latent.value_width
-        ),
+        function=LatentHeads(latent.plain_width, latent.rotary_width, latent.value_width),
     )

@@ -22,14 +22,7 @@ from typing import NamedTuple
 from rehearsal.models.classification import cross_entropy
 from rehearsal.models.functions import Dropout
 from rehearsal.models.model import Layer, Model
-from rehearsal.models.operators import (
-    Elementwise,
-    Embedding,
-    Linear,
-    Lstm,
-    Operator,
-    Split,
-)
+from rehearsal.models.operators import Elementwise, Embedding, Linear, Lstm, Operator, Split
 from rehearsal.models.wiring import CHAIN, LAST_TOKEN
 
 
@@ -114,9 +107,7 @@ def _dropped(shape: LstmShape, width: int) -> tuple[Operator, ...]:
         return ()
     elements = float(shape.sequence_length * width)
     moved = 4.0 * elements
-    return (
-        Elementwise("dropout", moved, moved, mask_bytes=elements, function=Dropout()),
-    )
+    return (Elementwise("dropout", moved, moved, mask_bytes=elements, function=Dropout()),)
 
 
 def _head(shape: LstmShape) -> Layer:

@@ -32,9 +32,7 @@ def mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Model:
     for number, (inner, columns) in enumerate(pairwise(widths), start=1):
         layer_name = f"fc{number}"
         split = _split(number, num_matrices)
-        linear = Linear(
-            layer_name, 1, inner, columns, split=split, needs_input_gradient=number > 1
-        )
+        linear = Linear(layer_name, 1, inner, columns, split=split, needs_input_gradient=number > 1)
         is_last = number == num_matrices
         after = (
             cross_entropy("cross entropy", columns)
@@ -48,9 +46,7 @@ def mlp(widths: Sequence[int] = (784, 512, 10), name: str = "mlp") -> Model:
 
 def _check(widths: Sequence[int]) -> None:
     if len(widths) < 2:
-        raise ValueError(
-            f"widths: {list(widths)} needs at least an input and an output width"
-        )
+        raise ValueError(f"widths: {list(widths)} needs at least an input and an output width")
     for position, width in enumerate(widths):
         if width < 1:
             raise ValueError(f"widths: {width} at position {position} is below 1")

@@ -14,14 +14,7 @@ from typing import Literal
 
 Norm = Literal["native", "rms", "rms-fp32-gain", "layer-fp32"]
 ActivationKernels = Literal[
-    "native",
-    "relu",
-    "relu2",
-    "gelu_new",
-    "gelu_fast",
-    "quick_gelu",
-    "bloom",
-    "gpt-oss",
+    "native", "relu", "relu2", "gelu_new", "gelu_fast", "quick_gelu", "bloom", "gpt-oss"
 ]
 Softmax = Literal["native", "fp32", "fp32-scores"]
 

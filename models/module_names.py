@@ -61,10 +61,7 @@ _NEOX: Names = {
     "fc2": "dense_4h_to_h",
 }
 _OPT: Names = {"projection": "out_proj", "fc1": "fc1", "fc2": "fc2"}
-_BERT: Names = {
-    "qkv": "query key value",
-    **dict.fromkeys(("projection", "fc1", "fc2"), "dense"),
-}
+_BERT: Names = {"qkv": "query key value", **dict.fromkeys(("projection", "fc1", "fc2"), "dense")}
 _T5: Names = {
     "qkv": "q k v",
     "q": "q",
@@ -153,6 +150,4 @@ def modules_of(linear: Linear, model: Model) -> tuple[Module, ...]:
         return tuple(Module(name, linear.columns) for name in names[:1])
     if len(widths) > len(names):  # q_proj also computes the attention's output gate
         widths[0] += widths.pop()
-    return tuple(
-        Module(name, width) for name, width in zip(names, widths, strict=False) if width
-    )
+    return tuple(Module(name, width) for name, width in zip(names, widths, strict=False) if width)

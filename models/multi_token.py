@@ -28,9 +28,7 @@ def with_mtp_layers(model: Model, count: int) -> Model:
     """
     shape = model.shape
     if shape is None or model.attention != "causal" or shape.has_encoder:
-        raise ValueError(
-            f"mtp_layers: requires a decoder-only language model, not {model.name}"
-        )
+        raise ValueError(f"mtp_layers: requires a decoder-only language model, not {model.name}")
     *before, head = model.layers
     tokens, hidden = shape.sequence_length, shape.hidden
     joined = (

@@ -22,12 +22,7 @@ from rehearsal.models.convolutional import (
 )
 from rehearsal.models.lstm import LstmShape, lstm
 from rehearsal.models.model import Model
-from rehearsal.models.recommendation import (
-    CRITEO_FREQUENT,
-    CRITEO_KAGGLE,
-    CRITEO_TERABYTE,
-    dlrm,
-)
+from rehearsal.models.recommendation import CRITEO_FREQUENT, CRITEO_KAGGLE, CRITEO_TERABYTE, dlrm
 
 IMAGE_KEYS = ("image", "thinning")
 
@@ -45,23 +40,14 @@ _COATES = (
     " layer shapes assumed"
 )
 _ZAREMBA = (
-    "Zaremba et al., arXiv:1409.2329 (not checked against the paper), two biases as in"
-    " PyTorch"
+    "Zaremba et al., arXiv:1409.2329 (not checked against the paper), two biases as in PyTorch"
 )
 _PADDLE = "PaddlePaddle benchmark/paddle/rnn/rnn.py; biases as in PyTorch"
 
 # U-Net (B, C) and AmoebaNet-D (L, D) of torchgpipe's docs/benchmarks.rst; (18, 128) is
 # of GPipe's table 3.
 _UNETS = ((5, 64), (6, 72), (11, 128), (24, 128), (24, 160), (48, 160))
-_AMOEBANETS = (
-    (18, 128),
-    (18, 208),
-    (18, 256),
-    (18, 416),
-    (18, 544),
-    (36, 544),
-    (72, 512),
-)
+_AMOEBANETS = ((18, 128), (18, 208), (18, 256), (18, 416), (18, 544), (36, 544), (72, 512))
 _LSTMS = {
     "lstm-ptb-medium": (LstmShape(2, 650, 35, 10_000), _ZAREMBA),
     "lstm-ptb-large": (LstmShape(2, 1500, 35, 10_000), _ZAREMBA),
@@ -90,19 +76,13 @@ class Network(NamedTuple):
 
 NETWORKS: Mapping[str, Network] = {
     "lenet-5": Network(
-        lenet5,
-        "LeCun et al., Proceedings of the IEEE, 1998 (not checked against the paper)",
+        lenet5, "LeCun et al., Proceedings of the IEEE, 1998 (not checked against the paper)"
     ),
-    "alexnet": Network(
-        alexnet, "Krizhevsky, arXiv:1404.5997, as in torchvision", IMAGE_KEYS
-    ),
+    "alexnet": Network(alexnet, "Krizhevsky, arXiv:1404.5997, as in torchvision", IMAGE_KEYS),
     "overfeat-fast": Network(
         overfeat, "Sermanet et al., arXiv:1312.6229, as in soumith/convnet-benchmarks"
     ),
-    **{
-        f"vgg{depth}": Network(partial(vgg, depth), _VGG, IMAGE_KEYS)
-        for depth in (11, 16, 19)
-    },
+    **{f"vgg{depth}": Network(partial(vgg, depth), _VGG, IMAGE_KEYS) for depth in (11, 16, 19)},
     "googlenet": Network(googlenet, _GOOGLENET),
     "googlenet-no-aux": Network(
         partial(googlenet, has_auxiliary=False), f"{_GOOGLENET}; {_NO_AUXILIARY}"
@@ -120,12 +100,7 @@ NETWORKS: Mapping[str, Network] = {
         f"resnext{depth}-{groups}x{width}d": Network(
             partial(resnext, depth, groups, width), _RESNEXT
         )
-        for depth, groups, width in (
-            (50, 32, 4),
-            (101, 32, 4),
-            (101, 32, 8),
-            (101, 64, 4),
-        )
+        for depth, groups, width in ((50, 32, 4), (101, 32, 4), (101, 32, 8), (101, 64, 4))
     },
     **{
         f"unet-{convs}-{channels}": Network(partial(unet, convs, channels), _UNET)
@@ -145,9 +120,7 @@ NETWORKS: Mapping[str, Network] = {
         ),
         IMAGE_KEYS,
     ),
-    **{
-        name: Network(partial(coates2013, name), _COATES, IMAGE_KEYS) for name in COATES
-    },
+    **{name: Network(partial(coates2013, name), _COATES, IMAGE_KEYS) for name in COATES},
     **{
         name: Network(partial(lstm, name, shape), source)
         for name, (shape, source) in _LSTMS.items()

@@ -92,11 +92,7 @@ _OTHER_KEYS: dict[str, dict[str, Any]] = {
     "gemma2": {"sliding_window": 4096},
     "gemma3": {"sliding_window": 1024},
     "gemma3-1b": {"sliding_window": 512},
-    "gpt_oss": {
-        "attention_bias": True,
-        "sliding_window": 128,
-        "num_experts_per_tok": 4,
-    },
+    "gpt_oss": {"attention_bias": True, "sliding_window": 128, "num_experts_per_tok": 4},
     "gpt-oss-20b": {"num_local_experts": 32},
     "gpt-oss-120b": {"num_local_experts": 128},
     "kimi-k2": {

@@ -8,15 +8,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 
-def refuse_unknown(
-    name: str, changes: Mapping[str, object], *, allowed: Sequence[str]
-) -> None:
+def refuse_unknown(name: str, changes: Mapping[str, object], *, allowed: Sequence[str]) -> None:
     """Refuse keys of `changes` that the model `name` does not take."""
     for key in changes:
         if key not in allowed:
-            allowance = (
-                f"accepts {', '.join(allowed)}" if allowed else "has fixed dimensions"
-            )
+            allowance = f"accepts {', '.join(allowed)}" if allowed else "has fixed dimensions"
             raise ValueError(f"{key}: does not apply to this model; {name} {allowance}")
 
 

@@ -120,11 +120,7 @@ def deepseek(  # noqa: PLR0913 - the dimensions of a configuration, in its order
     """A DeepSeek-V2 or V3: latent attention and fine-grained experts."""
     dense = llama(layers, hidden, heads, heads, feed_forward, 4096, vocabulary)
     latent = Latent(
-        query_rank=query_rank,
-        kv_rank=512,
-        plain_width=128,
-        rotary_width=64,
-        value_width=128,
+        query_rank=query_rank, kv_rank=512, plain_width=128, rotary_width=64, value_width=128
     )
     return replace(dense, latent=latent, experts=experts, modeling=DEEPSEEK)
 
@@ -138,15 +134,9 @@ def qwen3_mixture(
     return replace(dense, head_width=128, experts=experts, variant=QWEN3)
 
 
-_V2_LITE = Experts(
-    experts=64, top_k=6, expert_feed_forward=1408, shared_experts=2, dense_layers=1
-)
-_V2 = Experts(
-    experts=160, top_k=6, expert_feed_forward=1536, shared_experts=2, dense_layers=1
-)
-_V3 = Experts(
-    experts=256, top_k=8, expert_feed_forward=2048, shared_experts=1, dense_layers=3
-)
+_V2_LITE = Experts(experts=64, top_k=6, expert_feed_forward=1408, shared_experts=2, dense_layers=1)
+_V2 = Experts(experts=160, top_k=6, expert_feed_forward=1536, shared_experts=2, dense_layers=1)
+_V3 = Experts(experts=256, top_k=8, expert_feed_forward=2048, shared_experts=1, dense_layers=3)
 
 PUBLISHED: tuple[Published, ...] = (
     Published("gpt2", gpt2(12, 768, 12), _NANOGPT),

@@ -124,9 +124,7 @@ class Dequantize:
         return 0.0
 
 
-def with_quantized_weights(
-    model: Model, stored: Quantization, *, is_double: bool = False
-) -> Model:
+def with_quantized_weights(model: Model, stored: Quantization, *, is_double: bool = False) -> Model:
     """A model with LoRA adapters whose frozen linear layers are quantized.
 
     Raises:
@@ -138,8 +136,7 @@ def with_quantized_weights(
     }
     if all(new.operators == old.operators for old, new in layers.items()):
         raise ValueError(
-            f"quantization: {stored} applies only to routed experts, and {model.name}"
-            " has none"
+            f"quantization: {stored} applies only to routed experts, and {model.name} has none"
         )
     return replace(model, layers=tuple(layers[layer] for layer in model.layers))
 

@@ -96,9 +96,7 @@ def dlrm(name: str, shape: Dlrm) -> Model:
             tables,
             elements,
             role="embedding",
-            reads={
-                table.name: (carried(n),) for n, table in enumerate(tables, start=1)
-            },
+            reads={table.name: (carried(n),) for n, table in enumerate(tables, start=1)},
             takes=len(tables),
             leaves=tuple(table.name for table in tables),
             puts_out=INPUT,
@@ -127,11 +125,7 @@ def _perceptron(
     layers: list[Layer] = []
     for number, (inner, columns) in enumerate(pairwise(widths), start=1):
         linear = Linear(
-            "linear",
-            1,
-            inner,
-            columns,
-            needs_input_gradient=needs_input_gradient or number > 1,
+            "linear", 1, inner, columns, needs_input_gradient=needs_input_gradient or number > 1
         )
         after = _click() if columns == 1 else _relu(columns)
         operators: tuple[Operator, ...] = (linear, after)
@@ -151,12 +145,7 @@ def _click() -> Elementwise:
     Each reads one and writes one number forward, and reads two and writes one backward.
     """
     return Elementwise(
-        "click",
-        8.0,
-        12.0,
-        kept_bytes=4.0,
-        launches=(2, 2),
-        function=Loss("binary cross entropy"),
+        "click", 8.0, 12.0, kept_bytes=4.0, launches=(2, 2), function=Loss("binary cross entropy")
     )
 
 
@@ -173,17 +162,9 @@ def _interaction(vectors: int, width: int) -> Layer:
     square = vectors * vectors
     outputs = pairs + width
     product = BatchedProduct(
-        "pairs",
-        vectors,
-        vectors,
-        width,
-        batch=1,
-        saved_elements=elements,
-        split=Split.NONE,
+        "pairs", vectors, vectors, width, batch=1, saved_elements=elements, split=Split.NONE
     )
-    copied = Elementwise(
-        "vectors", 4.0 * elements, 6.0 * (elements + width), function=Stack()
-    )
+    copied = Elementwise("vectors", 4.0 * elements, 6.0 * (elements + width), function=Stack())
     picked = Elementwise(
         "picked",
         forward_bytes=2.0 * (2 * pairs + 2 * outputs),

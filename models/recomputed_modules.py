@@ -51,9 +51,7 @@ def _up_projections(operators: _Operators) -> Selection:
 def _readers(operators: _Operators, places: list[int]) -> Selection:
     """Operators whose output only the next GEMM saves."""
     gemms = [
-        place
-        for place, each in enumerate(operators)
-        if isinstance(each, Linear | ExpertLinear)
+        place for place, each in enumerate(operators) if isinstance(each, Linear | ExpertLinear)
     ]
     later = ([gemm for gemm in gemms if gemm > place] for place in places)
     return _of(places, [each[0] for each in later if each])
@@ -74,9 +72,7 @@ _MODULES: Mapping[str, Callable[[_Operators], Selection]] = {
     "moe_act": lambda ops: _readers(ops, _named(ops, "experts swiglu", "experts gelu")),
     "mlp": lambda ops: _checkpoint(ops, ("fc1", "gate up"), "mlp "),
     "moe": lambda ops: _checkpoint(ops, ("router",), "mlp "),
-    "shared_experts": lambda ops: _checkpoint(
-        ops, ("shared fc1", "shared gate up"), "shared sum"
-    ),
+    "shared_experts": lambda ops: _checkpoint(ops, ("shared fc1", "shared gate up"), "shared sum"),
 }
 
 

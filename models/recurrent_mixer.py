@@ -58,9 +58,7 @@ def recurrent_mixer(
     )
 
 
-def _low_rank(
-    name: str, shape: TransformerShape, rank: int, columns: int
-) -> tuple[Operator, ...]:
+def _low_rank(name: str, shape: TransformerShape, rank: int, columns: int) -> tuple[Operator, ...]:
     """A projection through a narrow vector; nothing where the rank is 0."""
     if not rank:
         return ()
@@ -105,9 +103,7 @@ def _projection_in(
     )
 
 
-def _convolution(
-    tokens: int, features: int, mixer: Recurrence | SelectiveScan
-) -> Elementwise:
+def _convolution(tokens: int, features: int, mixer: Recurrence | SelectiveScan) -> Elementwise:
     """Each feature's own convolution along the tokens, and its activation.
 
     Reads and writes once; its few multiplications are free beside that.

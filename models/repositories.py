@@ -60,9 +60,7 @@ _LOOSE_REWRITES = (
     (r"(qwen[\d.]+)[-_](vl|omni)(?![a-z])", r"\1"),
 )
 """The same for names that only suggest the shapes, such as a fine-tuned model's."""
-_OTHER_ARCHITECTURES = re.compile(
-    r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])"
-)
+_OTHER_ARCHITECTURES = re.compile(r"llava|vision|multimodal|(?<![a-z])(vl|moe|omni)(?![a-z])")
 _CHECKPOINTS = re.compile(r"checkpoint.*|final.*|snapshots|[0-9a-f]*")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)([bm])")
 _SIZE_TOLERANCE = 0.2  # names round the count, or leave out the embeddings

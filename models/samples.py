@@ -6,21 +6,13 @@ import math
 
 from rehearsal.models.functions import Distances, Loss
 from rehearsal.models.model import Model
-from rehearsal.models.operators import (
-    Convolution,
-    Elementwise,
-    Linear,
-    LocallyConnected,
-    Operator,
-)
+from rehearsal.models.operators import Convolution, Elementwise, Linear, LocallyConnected, Operator
 
 
 def first_operator(model: Model) -> Operator:
     """The first operator that is more than element-wise."""
     operators = (operator for layer in model.layers for operator in layer.operators)
-    return next(
-        operator for operator in operators if not isinstance(operator, Elementwise)
-    )
+    return next(operator for operator in operators if not isinstance(operator, Elementwise))
 
 
 def sample_shape(model: Model) -> tuple[int, ...] | None:

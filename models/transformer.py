@@ -61,10 +61,7 @@ def _blocks(shape: TransformerShape) -> tuple[Layer, ...]:
     if not num_dense:
         return (layer,) * shape.layers
     dense = Layer(
-        "dense block",
-        block(shape, is_dense=True),
-        elements,
-        reads=reads(shape, is_dense=True),
+        "dense block", block(shape, is_dense=True), elements, reads=reads(shape, is_dense=True)
     )
     return (dense,) * num_dense + (layer,) * (shape.layers - num_dense)
 
@@ -110,34 +107,24 @@ def _embedding(shape: TransformerShape) -> Layer:
     )
 
 
-def _looked_up(
-    shape: TransformerShape,
-) -> tuple[tuple[Operator, ...], tuple[str, ...]]:
+def _looked_up(shape: TransformerShape) -> tuple[tuple[Operator, ...], tuple[str, ...]]:
     """What turns tokens into features, and the names of its tables."""
     tokens, hidden = shape.sequence_length, shape.hidden
-    operators: list[Operator] = [
-        Embedding("word embedding", shape.vocabulary, hidden, tokens)
-    ]
+    operators: list[Operator] = [Embedding("word embedding", shape.vocabulary, hidden, tokens)]
     if shape.positions:
         operators.append(
-            Embedding(
-                "position embedding", shape.positions, hidden, tokens, split=Split.NONE
-            )
+            Embedding("position embedding", shape.positions, hidden, tokens, split=Split.NONE)
         )
     if shape.layer_inputs:
         operators += _layer_inputs(shape)
     if types := shape.traits.token_types:
-        operators.append(
-            Embedding("token types", types, hidden, tokens, split=Split.NONE)
-        )
+        operators.append(Embedding("token types", types, hidden, tokens, split=Split.NONE))
     tables = tuple(operator.name for operator in operators)
     if shape.traits.has_dropout or shape.positions or types:
         # The sum of the looked-up rows reads two and writes one; its gradient is free.
         summed = 6.0 * tokens * hidden
         operators.append(
-            Elementwise(
-                "embedding sum", summed, 0.0, launches=(1, 0), function=Addition()
-            )
+            Elementwise("embedding sum", summed, 0.0, launches=(1, 0), function=Addition())
         )
     if shape.traits.has_embedding_norm:
         operators.append(norm("embedding norm", shape))
@@ -157,11 +144,7 @@ def _layer_inputs(shape: TransformerShape) -> tuple[Operator, ...]:
 
 
 def _head(shape: TransformerShape) -> Layer:
-    tokens, hidden, vocabulary = (
-        shape.sequence_length,
-        shape.hidden,
-        shape.vocabulary,
-    )
+    tokens, hidden, vocabulary = (shape.sequence_length, shape.hidden, shape.vocabulary)
     is_bert = shape.family == "bert"
     final = (norm("final norm", shape),) if shape.traits.has_final_norm else ()
     final = (*last_streams(shape), *final) if shape.streams > 1 else final

@@ -44,11 +44,7 @@ def block(shape: TransformerShape, *, is_dense: bool = False) -> tuple[Operator,
     code = shape.transformers_code
     is_parallel = code is not None and code.has_parallel_norms
     mlp_norm = norm(
-        "mlp norm",
-        shape,
-        is_cast=not has_experts,
-        keeps_input=not is_parallel,
-        readers=of_mlp,
+        "mlp norm", shape, is_cast=not has_experts, keeps_input=not is_parallel, readers=of_mlp
     )
     second = (
         *((mlp_norm,) if norms > 1 else ()),

@@ -6,14 +6,7 @@ kernel each.
 
 from __future__ import annotations
 
-from rehearsal.models.functions import (
-    Activation,
-    Addition,
-    Dropout,
-    Function,
-    Gate,
-    Normalisation,
-)
+from rehearsal.models.functions import Activation, Addition, Dropout, Function, Gate, Normalisation
 from rehearsal.models.kernel_bytes import (
     ACTIVATION,
     AUTOCAST_ACTIVATION,
@@ -174,9 +167,7 @@ def gate(name: str, rows: int, width: int, shape: TransformerShape) -> Elementwi
     )
 
 
-def dropout(
-    name: str, elements: int, split: Split, *, scores_row: int = 0
-) -> Elementwise:
+def dropout(name: str, elements: int, split: Split, *, scores_row: int = 0) -> Elementwise:
     """A dropout: reads and writes once; keeps a mask of one byte an element.
 
     Inside attention Megatron forks the random state, which the host pays like another

@@ -9,13 +9,7 @@ from typing import Any, cast, get_args
 
 from rehearsal.models.overrides import boolean, integer, number, refuse_unknown, require
 from rehearsal.models.published import gpt, llama
-from rehearsal.models.transformer_shape import (
-    Attention,
-    Experts,
-    Kernels,
-    Latent,
-    TransformerShape,
-)
+from rehearsal.models.transformer_shape import Attention, Experts, Kernels, Latent, TransformerShape
 
 _DIMENSIONS = (
     "layers",
@@ -158,8 +152,7 @@ def _changed(shape: TransformerShape, dims: dict[str, Any]) -> TransformerShape:
     inner = dims.get("feed_forward", shape.feed_forward)
     if "decoder_length" in dims and not shape.has_encoder:
         raise ValueError(
-            "decoder_length: applies only to encoder-decoder models; set"
-            " sequence_length instead"
+            "decoder_length: applies only to encoder-decoder models; set sequence_length instead"
         )
     if dims.get("kernels") == "liger":
         dims = _with_liger(shape, dims)
@@ -203,9 +196,7 @@ def _with_liger(shape: TransformerShape, dims: dict[str, Any]) -> dict[str, Any]
     return {**defaults, **dims, "kernels": "huggingface", "has_liger": True}
 
 
-def _experts(
-    experts: Experts | None, given: dict[str, Any], feed_forward: int
-) -> Experts | None:
+def _experts(experts: Experts | None, given: dict[str, Any], feed_forward: int) -> Experts | None:
     if experts is not None:
         return replace(experts, **given)
     if not given:

@@ -92,9 +92,7 @@ class Experts:
         _refuse_below(self, ("experts", "top_k", "expert_feed_forward"), 1)
         _refuse_below(self, ("shared_experts", "dense_layers"), 0)
         if self.top_k > self.experts:
-            raise ValueError(
-                f"top_k: {self.top_k} exceeds the number of experts ({self.experts})"
-            )
+            raise ValueError(f"top_k: {self.top_k} exceeds the number of experts ({self.experts})")
         if not 0 < self.capacity_factor < float("inf"):
             raise ValueError(f"capacity_factor: {self.capacity_factor} is not positive")
 
@@ -357,8 +355,7 @@ class TransformerShape:
     def _check_heads(self) -> None:
         if not self.head_width and self.latent is None and self.hidden % self.heads:
             raise ValueError(
-                f"heads: hidden size {self.hidden} is not divisible by {self.heads}"
-                " attention heads"
+                f"heads: hidden size {self.hidden} is not divisible by {self.heads} attention heads"
             )
         if self.heads % self.kv_heads:
             raise ValueError(
@@ -369,19 +366,14 @@ class TransformerShape:
     def _check_parts(self) -> None:
         if self.experts is not None and self.experts.dense_layers > self.layers:
             first = self.experts.dense_layers
-            raise ValueError(
-                f"dense_layers: {first} exceeds the number of layers ({self.layers})"
-            )
+            raise ValueError(f"dense_layers: {first} exceeds the number of layers ({self.layers})")
         if self.experts is not None and self.family != "llama":
-            raise ValueError(
-                f"experts: MoE layers are not supported for the {self.family} family"
-            )
+            raise ValueError(f"experts: MoE layers are not supported for the {self.family} family")
         if self.latent is None:
             return
         if not self.traits.is_rotary:
             raise ValueError(
-                "kv_rank: latent attention (MLA) is not supported for the"
-                f" {self.family} family"
+                f"kv_rank: latent attention (MLA) is not supported for the {self.family} family"
             )
         if self.kv_heads != self.heads:
             raise ValueError(

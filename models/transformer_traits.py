@@ -70,12 +70,7 @@ _GPT = Traits(
     feed_forward_bias=True,
 )
 _BERT = replace(
-    _GPT,
-    label="bert",
-    is_causal=False,
-    has_embedding_norm=True,
-    token_types=2,
-    has_pooler=True,
+    _GPT, label="bert", is_causal=False, has_embedding_norm=True, token_types=2, has_pooler=True
 )
 _LLAMA = Traits(label="llama", norm="rms", is_gated=True, is_rotary=True)
 

@@ -13,9 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-WorkKind = Literal[
-    "matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"
-]
+WorkKind = Literal["matrix", "grouped", "local", "attention", "memory", "maps", "scores", "loss"]
 Direction = Literal["forward", "input", "weight"]
 
 
@@ -243,9 +241,7 @@ def matrix_work(  # noqa: PLR0913 - the four dimensions of a batched product
         size = batch * (operand * factors + element * rows * columns)
         flop = 2.0 * batch * rows * columns * inner
         dims = (rows, columns, inner, batch)
-        return Work(
-            name, "matrix", flop, size, *dims, is_narrow=True, function=function
-        )
+        return Work(name, "matrix", flop, size, *dims, is_narrow=True, function=function)
     size = element * batch * (rows * inner + inner * columns + rows * columns)
     flop = 2.0 * batch * rows * columns * inner
     dims = (rows, columns, inner, batch)
@@ -253,12 +249,7 @@ def matrix_work(  # noqa: PLR0913 - the four dimensions of a batched product
 
 
 def memory_work(
-    name: str,
-    size: float,
-    *,
-    launches: float = 1,
-    kind: WorkKind = "memory",
-    function: str = "",
+    name: str, size: float, *, launches: float = 1, kind: WorkKind = "memory", function: str = ""
 ) -> Work:
     """Work of kernels that only move `size` bytes [B]."""
     return Work(name, kind, 0.0, size, launches=launches, function=function)

@@ -51,9 +51,7 @@ def redirect_below(package: str) -> None:
 
 def _found_elsewhere(name: str) -> ModuleSpec | None:
     """Find a module by its name on all paths where it is not one of our files."""
-    return PathFinder.find_spec(
-        name, [path for path in sys.path if not _is_ours(Path(path, name))]
-    )
+    return PathFinder.find_spec(name, [path for path in sys.path if not _is_ours(Path(path, name))])
 
 
 def _is_ours(folder: Path) -> bool:
@@ -70,10 +68,7 @@ class _OldNames(MetaPathFinder, InspectLoader):
 
     @override
     def find_spec(
-        self,
-        fullname: str,
-        path: Sequence[str] | None,
-        target: ModuleType | None = None,
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         found = self._found(fullname) if fullname.startswith(self._start) else None
         if found is None:
@@ -96,18 +91,12 @@ class _OldNames(MetaPathFinder, InspectLoader):
     def get_code(self, fullname: str) -> CodeType | None:
         """Code that `python -m` runs."""
         found = self._found(fullname)
-        return (
-            cast("InspectLoader", found.loader).get_code(found.name) if found else None
-        )
+        return cast("InspectLoader", found.loader).get_code(found.name) if found else None
 
     @override
     def get_source(self, fullname: str) -> str | None:
         found = self._found(fullname)
-        return (
-            cast("InspectLoader", found.loader).get_source(found.name)
-            if found
-            else None
-        )
+        return cast("InspectLoader", found.loader).get_source(found.name) if found else None
 
     @staticmethod
     def _found(name: str) -> ModuleSpec | None:

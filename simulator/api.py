@@ -106,9 +106,7 @@ def simulate(  # noqa: PLR0913 - a plan, and five options
         profile=profile,
     )
     # Fields are forwarded on first access, because most are computed lazily.
-    return Result.made(
-        {}, {name: partial(_field, prediction, name) for name in _FIELDS}
-    )
+    return Result.made({}, {name: partial(_field, prediction, name) for name in _FIELDS})
 
 
 def _field(prediction: Prediction, name: str, _: Result) -> Any:

@@ -122,18 +122,14 @@ def imported_modules(source):
 
 @cache
 def import_graph():
-    return nx.DiGraph(
-        {name: imported_modules(read(path)) for name, path in modules().items()}
-    )
+    return nx.DiGraph({name: imported_modules(read(path)) for name, path in modules().items()})
 
 
 def test_files_do_not_import_each_other_in_a_cycle():
     """The exception: validating a plan loads the plans of its background jobs."""
     graph = import_graph().copy()
     graph.remove_edge("simulator.planning.rules.background", "simulator.planning.plan")
-    graph.remove_edge(
-        "simulator.planning.rules.background", "simulator.planning.text.reading"
-    )
+    graph.remove_edge("simulator.planning.rules.background", "simulator.planning.text.reading")
     components = nx.strongly_connected_components(graph)
     assert [sorted(files) for files in components if len(files) > 1] == []
 
@@ -193,13 +189,10 @@ def test_heavy_packages_stay_where_they_are_needed(heavy):
 def test_drawing_is_not_loaded_before_something_is_drawn():
     """Modules that load matplotlib are loaded by each other, and inside functions."""
     loads = {
-        name_of(path): modules_of(read(path), at_load_only=True)
-        for path in files_of("simulator")
+        name_of(path): modules_of(read(path), at_load_only=True) for path in files_of("simulator")
     }
     drawing = {name for name, modules in loads.items() if "matplotlib" in modules}
-    drawing.add(
-        "simulator.output.plot"
-    )  # its modules draw, and importing one imports it
+    drawing.add("simulator.output.plot")  # its modules draw, and importing one imports it
     for name in set(loads) - drawing:
         assert not loads[name] & drawing, f"{name} loads {loads[name] & drawing}"
 
@@ -213,8 +206,7 @@ def test_calibration_is_loaded_by_name_when_it_is_asked_for():
             for statement in statements
             if isinstance(statement, ast.Assign | ast.AnnAssign | ast.Expr)
             for node in ast.walk(statement)
-            if isinstance(node, ast.Call)
-            and ast.unparse(node.func).endswith("import_module")
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module")
         ]
         assert names == [], f"{path.relative_to(ROOT)} loads {names}"
 

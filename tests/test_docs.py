@@ -85,11 +85,7 @@ def test_every_key_of_the_answer_is_explained(name):
 
 def test_limits_of_the_input_are_those_that_are_checked():
     page = text_of("limits.md")
-    limits = (
-        value_types.MAX_DEVICES,
-        value_types.MAX_LAYERS,
-        value_types.MAX_DIMENSION,
-    )
+    limits = (value_types.MAX_DEVICES, value_types.MAX_LAYERS, value_types.MAX_DIMENSION)
     for limit in limits:
         assert f"| {limit:,} |" in page
     assert f"| {MAX_HOSTS:,} and {MAX_CABLES:,} |" in page
@@ -125,17 +121,13 @@ def test_report_page_shows_the_report_of_its_plan():
 def test_plan_of_the_readme_is_the_example():
     (shown,) = blocks(ROOT / "README.md", "toml")
     example = Plan.load(ROOT / "plans" / "llama3-70b-64gpu.toml")
-    assert (
-        Plan.from_mapping({"title": example.title, **tomllib.loads(shown)}) == example
-    )
+    assert Plan.from_mapping({"title": example.title, **tomllib.loads(shown)}) == example
 
 
 def follow(text: str, capsys) -> None:
     """Run a page's examples in order; a text block must be in the preceding output."""
     output = ""
-    for language, code in re.findall(
-        r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
-    ):
+    for language, code in re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
         if language == "text":
             assert code in output
         elif language == "python":

@@ -18,8 +18,7 @@ PARTS = ("Assumes", "Source")
 def cost_modules():
     """Modules of simulator/cost_models/formulas, but for the bindings of NumPy."""
     names = [
-        m.name
-        for m in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
+        m.name for m in pkgutil.iter_modules(rehearsal.simulator.cost_models.formulas.__path__)
     ]
     names.remove("elementwise")
     return [
@@ -43,9 +42,7 @@ FUNCTIONS = [function for module in MODULES for function in public_functions(mod
 def faults(function):
     """What the docstring and the annotations of a formula lack."""
     text = inspect.getdoc(function) or ""
-    lacking = [
-        part for part in PARTS if not re.search(rf"^{part}: \S", text, re.MULTILINE)
-    ]
+    lacking = [part for part in PARTS if not re.search(rf"^{part}: \S", text, re.MULTILINE)]
     if text.startswith("Return"):
         lacking.append("a first line that names what it gives")
     plain = get_type_hints(function)

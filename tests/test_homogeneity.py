@@ -32,9 +32,7 @@ def cost_functions():
     package = rehearsal.simulator.cost_models.formulas
     names = [
         m.name
-        for m in pkgutil.iter_modules(
-            package.__path__, "rehearsal.simulator.cost_models.formulas."
-        )
+        for m in pkgutil.iter_modules(package.__path__, "rehearsal.simulator.cost_models.formulas.")
     ]
     modules = [importlib.import_module(name) for name in names if name != ELEMENTWISE]
     return [
@@ -45,13 +43,7 @@ def cost_functions():
     ]
 
 
-PRICES = [
-    price.kernel,
-    price.message,
-    price.Price.then,
-    price.Price.beside,
-    price.Price.repeat,
-]
+PRICES = [price.kernel, price.message, price.Price.then, price.Price.beside, price.Price.repeat]
 FORMULAS = [*cost_functions(), *PRICES]
 
 amounts = st.integers(1, 1 << 20).map(float)
@@ -102,9 +94,7 @@ def bases():
 
 def is_homogeneous(function, arguments, factors):
     hints = hints_of(function)
-    changed = {
-        name: rescaled(value, hints[name], factors) for name, value in arguments.items()
-    }
+    changed = {name: rescaled(value, hints[name], factors) for name, value in arguments.items()}
     result = function(**arguments)
     with pytest.MonkeyPatch.context() as patch:
         # So are the constants of its module that have a unit.
@@ -177,9 +167,7 @@ def without_annotations(size):
     return size
 
 
-@pytest.mark.parametrize(
-    "wrong", [without_a_unit, without_a_unit_of_its_own, without_annotations]
-)
+@pytest.mark.parametrize("wrong", [without_a_unit, without_a_unit_of_its_own, without_annotations])
 def test_formulas_without_units_are_rejected(wrong):
     with pytest.raises(TypeError):
         check(wrong)

@@ -54,9 +54,7 @@ def run(folder, *words, site=None, python=sys.executable):
 
 
 @pytest.mark.parametrize("layout", ["files", "folders", "packages"])
-def test_a_wheel_and_modules_of_a_user_do_not_disturb_each_other(
-    site, tmp_path, layout
-):
+def test_a_wheel_and_modules_of_a_user_do_not_disturb_each_other(site, tmp_path, layout):
     for name in NAMES:
         path = tmp_path / (f"{name}.py" if layout == "files" else f"{name}/mine.py")
         path.parent.mkdir(exist_ok=True)
@@ -108,9 +106,7 @@ def checkout(tmp_path_factory):
             shutil.copy(source, target)
     git(folder, "init")
     git(folder, "add", ".")
-    git(
-        folder, "-c", "user.name=-", "-c", "user.email=a@b.example", "commit", "-m", "."
-    )
+    git(folder, "-c", "user.name=-", "-c", "user.email=a@b.example", "commit", "-m", ".")
     return folder
 
 
@@ -136,9 +132,7 @@ def pip_arguments(source, checkout, folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["folder", "editable", "git", "zip", "sdist"])
-def test_an_install_without_links_predicts_from_another_folder(
-    source, checkout, tmp_path
-):
+def test_an_install_without_links_predicts_from_another_folder(source, checkout, tmp_path):
     environment = tmp_path / "venv"
     venv.create(environment, symlinks=os.name != "nt")
     paths = sysconfig.get_paths("venv", {"base": environment, "platbase": environment})

@@ -14,8 +14,7 @@ DOCS = Path(__file__).parents[1] / "docs"
 
 
 @pytest.mark.parametrize(
-    ("page", "generate"),
-    [("commands.md", command_reference), ("api.md", api_reference)],
+    ("page", "generate"), [("commands.md", command_reference), ("api.md", api_reference)]
 )
 def test_committed_page_is_current(page, generate):
     is_current = (DOCS / page).read_text("utf-8") == generate()

@@ -49,9 +49,7 @@ def star(hosts, link):
 def synchronized(hosts, link, size=MODEL):
     """A ring all-reduce of `size` bytes on each host, on a switch."""
     rounds = TABLE["all-reduce", "ring"].rounds(hosts, size, Options())
-    placed = Traffic.place(
-        star(hosts, link), [range(hosts)], rounds, latency=link.latency
-    )
+    placed = Traffic.place(star(hosts, link), [range(hosts)], rounds, latency=link.latency)
     return placed.isolated_time()
 
 

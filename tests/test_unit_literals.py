@@ -61,9 +61,7 @@ def unit_literals(source):
     nodes = list(ast.walk(ast.parse(source)))
     bounds = [part for node in nodes for part in allowed(node)]
     large = [node for node in nodes if value_of(node) in LARGE and node not in bounds]
-    small = [
-        part for node in nodes for part in factors(node) if value_of(part) in SMALL
-    ]
+    small = [part for node in nodes for part in factors(node) if value_of(part) in SMALL]
     return sorted({node.lineno for node in (*large, *small)})
 
 

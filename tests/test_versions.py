@@ -11,11 +11,7 @@ ROOT = Path(__file__).parents[1]
 def test_the_ranges_admit_every_pinned_version():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    ranges = {
-        wish.name: wish.specifier
-        for group in groups
-        for wish in map(Requirement, group)
-    }
+    ranges = {wish.name: wish.specifier for group in groups for wish in map(Requirement, group)}
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = [Requirement(line) for line in lines if line and line[0] != "#"]
 

@@ -149,17 +149,13 @@ def _names(kind: str) -> tuple[str, ...]:
 
 def _natural_order(name: str) -> list[tuple[str, int]]:
     """Sorts `ethernet-25` before `ethernet-100`."""
-    return [
-        (word, int(number or 0)) for word, number in re.findall(r"(\D*)(\d*)", name)
-    ]
+    return [(word, int(number or 0)) for word, number in re.findall(r"(\D*)(\d*)", name)]
 
 
 @cache
 def _aliases(kind: str) -> dict[str, str]:
     """Each alias and the name it stands for; parses every file."""
-    return {
-        alias: name for name in _names(kind) for alias in _read(kind, name)["aliases"]
-    }
+    return {alias: name for name in _names(kind) for alias in _read(kind, name)["aliases"]}
 
 
 @cache
@@ -180,6 +176,5 @@ def _load(kind: str, name: str) -> dict[str, Any]:
     near = similar(name, known)[:3]
     guess = f"; did you mean {' or '.join(map(repr, near))}?" if near else ";"
     raise UnknownName(
-        f"unknown {kind.removesuffix('s')} {name!r}{guess} "
-        f"'simulate list {kind}' lists them all"
+        f"unknown {kind.removesuffix('s')} {name!r}{guess} 'simulate list {kind}' lists them all"
     )

@@ -18,19 +18,8 @@ from pydantic import Field
 
 from rehearsal.topologies.device_table import PEAK_EXAMPLE, DeviceTable, Format, Peak
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.key_faults import (
-    FaultyFile,
-    FaultyKeys,
-    KeyFault,
-    choices,
-    validated,
-)
-from rehearsal.topologies.profile_file import (
-    LARGEST,
-    profile_names,
-    read_keys,
-    tables_of,
-)
+from rehearsal.topologies.key_faults import FaultyFile, FaultyKeys, KeyFault, choices, validated
+from rehearsal.topologies.profile_file import LARGEST, profile_names, read_keys, tables_of
 from rehearsal.topologies.text_files import decoded, read_bytes
 
 _OF_PROFILES = frozenset({"device", "constants", "kernels", "base"})
@@ -83,9 +72,7 @@ def device_in(path: Path, link: Callable[[str], object]) -> Device:
             sheet = _sheet(path, tables, link)
             return sheet.device(sheet.profile)
         else:
-            problem = (
-                f"does not define a device; a data sheet needs {', '.join(_REQUIRED)}"
-            )
+            problem = f"does not define a device; a data sheet needs {', '.join(_REQUIRED)}"
     except tomllib.TOMLDecodeError as error:
         raise NotToml(path, text, str(error)) from error
     except FaultyKeys as error:
@@ -97,9 +84,7 @@ def device_in(path: Path, link: Callable[[str], object]) -> Device:
     raise UnknownName(f"{path.name} {problem}")
 
 
-def _sheet(
-    path: Path, table: Mapping[str, Any], link: Callable[[str], object]
-) -> Sheet:
+def _sheet(path: Path, table: Mapping[str, Any], link: Callable[[str], object]) -> Sheet:
     """The validated sheet, or `FaultyKeys` with faults in and between its keys."""
     unsourced = {"name": path.name, "locator": "no source given"}
     faults = list(_reference_faults(table, link))
@@ -125,7 +110,5 @@ def _reference_faults(
     if isinstance(name := table.get("profile"), str) and name not in profile_names():
         yield KeyFault(("profile",), "unknown profile", choices(name, profile_names()))
     if table.get("peer_to_peer") is False and "host" not in table:
-        problem = (
-            "without P2P, transfers go through the host, but the host link is not set"
-        )
+        problem = "without P2P, transfers go through the host, but the host link is not set"
         yield KeyFault(("peer_to_peer",), problem, 'add host = "pcie-4-x16"')

@@ -36,9 +36,7 @@ class DeviceTable(Section):
     name: str = Field(examples=['"h20"'])
     title: str = ""
     aliases: Texts = ()
-    memory: Annotated[float, Quantity("B", takes_numbers=True)] = Field(
-        examples=['"80 GB"']
-    )
+    memory: Annotated[float, Quantity("B", takes_numbers=True)] = Field(examples=['"80 GB"'])
     memory_bandwidth: Annotated[float, Quantity("B/s", takes_numbers=True)] = Field(
         examples=['"2 TB/s"']
     )
@@ -66,8 +64,7 @@ class DeviceTable(Section):
 def cite(entry: Mapping[str, Any]) -> str:
     """An entry's sources in one line: the main one, then fields that differ."""
     others = (
-        f"{field}: {_cite_one(source)}"
-        for field, source in entry.get("source_of", {}).items()
+        f"{field}: {_cite_one(source)}" for field, source in entry.get("source_of", {}).items()
     )
     return "; ".join((_cite_one(entry["source"]), *others))
 

@@ -10,14 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    FlopPerSecond,
-    Ratio,
-    Seconds,
-    Watts,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, FlopPerSecond, Ratio, Seconds, Watts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

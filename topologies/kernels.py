@@ -11,13 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Flop,
-    FlopPerSecond,
-    Seconds,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Flop, FlopPerSecond, Seconds
 
 
 @dataclass(frozen=True, slots=True)

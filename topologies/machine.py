@@ -61,9 +61,7 @@ class Machine:
             raise GraphError(f"{num_nodes} nodes have no NICs; each needs at least one")
         inside = node_routes(self.node)
         shares = adapter_shares(self.node, inside)
-        ways = [
-            _by_adapter(self.node, inside, shares, outwards=o) for o in (True, False)
-        ]
+        ways = [_by_adapter(self.node, inside, shares, outwards=o) for o in (True, False)]
         bandwidth = self._bandwidths(num_nodes)
         inner = np.arange(self.wiring.network.num_links, len(bandwidth))
         derived = {
@@ -129,9 +127,7 @@ class Machine:
         rows, first = np.zeros((2, len(ends), 3), np.int64)
         rows[:, 0] = len(self._inside.latency) + host_pair
         rows[:, 1:] = size * size + device + (0, devices)
-        first[:, 1:] = (
-            self.wiring.network.num_links + node * self.node.network.num_links
-        )
+        first[:, 1:] = self.wiring.network.num_links + node * self.node.network.num_links
         falls, near = node[:, 0] > node[:, 1], node[:, 0] == node[:, 1]
         for column in (rows, first):
             column[falls, 1:] = column[falls, :0:-1]
@@ -150,9 +146,7 @@ def _distinct(ends: Integers, base: int) -> tuple[Integers, Integers]:
     return np.stack(np.divmod(key, base), 1), which
 
 
-def _by_adapter(
-    node: Node, inside: Routes, shares: Floats, *, outwards: bool
-) -> Routes:
+def _by_adapter(node: Node, inside: Routes, shares: Floats, *, outwards: bool) -> Routes:
     """Way of each device to its adapters, or back from them."""
     size, devices = node.network.num_hosts, node.num_devices
     device, adapter = np.nonzero(shares)

@@ -14,14 +14,7 @@ from dataclasses import dataclass, field, replace
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.kernels import KernelTable
 from rehearsal.topologies.layers import Software, Values
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-    parse_quantity,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _FAST_NETWORK = parse_quantity("100 Gbit/s", "B/s")
 

@@ -94,9 +94,7 @@ def read_keys(text: str) -> ProfileKeys:
     tables = tables_of(text)
     version = tables.get("format")
     if isinstance(version, int) and version != FORMAT:
-        problem = (
-            f"it has format version {version}; this release reads version {FORMAT}"
-        )
+        problem = f"it has format version {version}; this release reads version {FORMAT}"
         raise FaultyKeys([KeyFault(("format",), problem)])
     return validated(ProfileKeys, tables, ignore_unknown=version is None)
 
@@ -147,11 +145,7 @@ def _profile(name: str, keys: ProfileKeys) -> Profile:
     values = _stated(keys)
     remedy = 'add it, or inherit it with base = "generic"'
     if missing := [key for key in UNITS if key not in OPTIONAL and key not in values]:
-        paths = (
-            [("constants", key) for key in missing]
-            if keys.constants
-            else [("constants",)]
-        )
+        paths = [("constants", key) for key in missing] if keys.constants else [("constants",)]
         raise FaultyKeys([KeyFault(path, "is missing", remedy) for path in paths])
     if name != _GENERAL:
         general = load_profile(_GENERAL)

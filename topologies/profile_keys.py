@@ -30,8 +30,7 @@ def _units(record: type, *, required: bool) -> dict[str, str]:
     return {
         field.name: hints[field.name].__metadata__[0]
         for field in fields(record)
-        if hasattr(hints[field.name], "__metadata__")
-        and (field.default is MISSING) == required
+        if hasattr(hints[field.name], "__metadata__") and (field.default is MISSING) == required
     }
 
 
@@ -54,10 +53,7 @@ def _constant(unit: str) -> Quantity:
 
 def _keys(units: Mapping[str, str], default: Any = ...) -> dict[str, Any]:
     """Constants as `create_model` takes fields; required unless given a default."""
-    return {
-        name: (Annotated[float, _constant(unit)], default)
-        for name, unit in units.items()
-    }
+    return {name: (Annotated[float, _constant(unit)], default) for name, unit in units.items()}
 
 
 # None is required here: a profile with a base has the others from that.
@@ -116,9 +112,7 @@ def _parameter(name: str, given: Any) -> float:
     known = parameters()
     if name not in known:
         raise Refusal(f"unknown parameter '{name}'", choices(name, known))
-    quantity = Quantity(
-        known[name].unit, is_positive=known[name].off > 0, takes_numbers=True
-    )
+    quantity = Quantity(known[name].unit, is_positive=known[name].off > 0, takes_numbers=True)
     try:
         return TypeAdapter[float](Annotated[float, quantity]).validate_python(given)
     except ValidationError as error:

@@ -10,13 +10,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Annotated, Any, Self
 
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    Field,
-    GetCoreSchemaHandler,
-    GetJsonSchemaHandler,
-)
+from pydantic import BaseModel, ConfigDict, Field, GetCoreSchemaHandler, GetJsonSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 from typing_extensions import override
 
@@ -124,9 +118,7 @@ class Parsed(ABC):
         writer = core_schema.plain_serializer_function_ser_schema(
             self.write, info_arg=False, when_used="unless-none"
         )
-        return core_schema.no_info_plain_validator_function(
-            self.parse, serialization=writer
-        )
+        return core_schema.no_info_plain_validator_function(self.parse, serialization=writer)
 
     def __get_pydantic_json_schema__(
         self, schema: CoreSchema, handler: GetJsonSchemaHandler
@@ -159,9 +151,7 @@ class Quantity(Parsed):
             text = str(text)
         value = quantity_of(text, self.unit, example)
         if self.is_positive and value == 0:
-            raise Refusal(
-                f"must be above zero, got {text!r}", f'for example, "{example}"'
-            )
+            raise Refusal(f"must be above zero, got {text!r}", f'for example, "{example}"')
         if self.at_most and value > parse_quantity(self.at_most, self.unit):
             raise Refusal(f"must be at most {self.at_most}, got {text!r}")
         return value

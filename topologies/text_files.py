@@ -56,9 +56,7 @@ def _held(path: Path, content: bytes) -> HeldFile:
 
 def hold(path: Path, largest: str) -> HeldFile:
     """Keep a file readable while the result is referenced; raises as `read_bytes`."""
-    return _HELD.get(path.absolute()) or _held(
-        path.absolute(), read_bytes(path, largest)
-    )
+    return _HELD.get(path.absolute()) or _held(path.absolute(), read_bytes(path, largest))
 
 
 @contextmanager

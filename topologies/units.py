@@ -167,11 +167,7 @@ def _ambiguous() -> Iterator[tuple[str, str, tuple[str, str]]]:
             for written in {prefix, prefix.lower(), prefix[:1].upper() + prefix[1:]}:
                 yield f"{written}b{rate}", "bits or bytes", advice
     for prefix in _SI:
-        yield (
-            f"{prefix}FLOPs",
-            "a count or a rate",
-            (f"{prefix}FLOP", f"{prefix}FLOP/s"),
-        )
+        yield (f"{prefix}FLOPs", "a count or a rate", (f"{prefix}FLOP", f"{prefix}FLOP/s"))
 
 
 _AMBIGUOUS = {spelling: (doubt, advice) for spelling, doubt, advice in _ambiguous()}
@@ -302,11 +298,7 @@ def format_duration(value: Seconds) -> str:
     for spelling in ("d", "h", "min"):
         number = number_in(value, spelling)
         if number >= 1:
-            return (
-                f"{number:,.0f} {spelling}"
-                if number > 100
-                else f"{number:.3g} {spelling}"
-            )
+            return f"{number:,.0f} {spelling}" if number > 100 else f"{number:.3g} {spelling}"
     return format_quantity(value, "s")
 
 

@@ -41,9 +41,7 @@ def find_blocks(root: nn.Module, classes: Collection[str] = ()) -> dict[str, nn.
 
 def _untied(root: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:
     """Blocks that share no parameter with another module: FSDP cannot wrap those."""
-    holders = Counter(
-        id(p) for m in root.modules() for p in m.parameters(recurse=False)
-    )
+    holders = Counter(id(p) for m in root.modules() for p in m.parameters(recurse=False))
     return {
         path: block
         for path, block in blocks.items()

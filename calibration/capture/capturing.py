@@ -101,9 +101,7 @@ def capture(  # noqa: PLR0913 - the options of `simulate capture`
     request = tracing.Request(build, batch_size, sequence_length, blocks, device)
     content = tracing.traced(request, precisions)
     content.update(name=name or content["name"], notes=notes + content["notes"])
-    text = json.dumps(
-        {"format": FORMAT, "version": VERSION, **content}, separators=(",", ":")
-    )
+    text = json.dumps({"format": FORMAT, "version": VERSION, **content}, separators=(",", ":"))
     if len(text) > parse_quantity(LARGEST, "B"):
         raise CaptureError(
             f"the capture takes {format_quantity(len(text), 'B')}, above the limit of"

@@ -50,9 +50,7 @@ _FUSED: dict[Any, Callable[..., Any]] = {
     functional.dropout: fused.dropout,
     functional.rms_norm: fused.rms_norm,
     torch.rms_norm: fused.rms_norm,
-    **dict.fromkeys(
-        (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu), fused.recurrent
-    ),
+    **dict.fromkeys((torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu), fused.recurrent),
 }
 _NARROW = (torch.bfloat16, torch.float16)
 
@@ -80,9 +78,7 @@ class CudaRules(TorchFunctionMode):
             kwargs = {**kwargs, "device": _on_cpu(kwargs["device"])}
         if function is functional.multi_head_attention_forward:
             with self:  # its body calls the functions that are substituted
-                return torch.overrides.redispatch_function(
-                    function, types, args, kwargs
-                )
+                return torch.overrides.redispatch_function(function, types, args, kwargs)
         is_in_place = full_name == f"{name}_"
         function = _FUSED.get(function, function)
         if is_in_place or not torch.is_autocast_enabled("cpu"):
@@ -97,17 +93,13 @@ class CudaRules(TorchFunctionMode):
     def _autocast(self, name: str, args: Any, kwargs: Any) -> tuple[Any, Any]:
         dtypes = [getattr(each, "dtype", each) for each in args]
         if name in FP32_RESULT:
-            is_named = kwargs.get("dtype") or any(
-                isinstance(each, torch.dtype) for each in args
-            )
+            is_named = kwargs.get("dtype") or any(isinstance(each, torch.dtype) for each in args)
             if is_named or not args or dtypes[0] not in _NARROW:
                 return args, kwargs
             return args, {**kwargs, "dtype": torch.float32}
         if name in LOWER_PRECISION:
             dtype = torch.get_autocast_dtype("cpu")
-        elif name in FP32 or (
-            name in WIDEST and any(each is torch.float32 for each in dtypes)
-        ):
+        elif name in FP32 or (name in WIDEST and any(each is torch.float32 for each in dtypes)):
             dtype = torch.float32
         else:
             return args, kwargs

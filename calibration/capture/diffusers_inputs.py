@@ -70,14 +70,10 @@ class Denoiser:
         inputs = {name: offered[name] for name in signature if name in offered}
         _, _, *others = signature.values()
         required = [
-            p.name
-            for p in others
-            if p.default is p.empty and p.kind == p.POSITIONAL_OR_KEYWORD
+            p.name for p in others if p.default is p.empty and p.kind == p.POSITIONAL_OR_KEYWORD
         ]
         if missing := [name for name in required if name not in inputs]:
-            raise CaptureError(
-                f"{self._class.__name__} needs {', '.join(missing)}; {_REMEDY}"
-            )
+            raise CaptureError(f"{self._class.__name__} needs {', '.join(missing)}; {_REMEDY}")
         text = f" and {self._text_tokens} text tokens"
         self.notes[:] = [
             f"each sample is a latent of {' x '.join(map(str, shape))}"

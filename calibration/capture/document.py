@@ -43,9 +43,7 @@ class Document:
         batch_size, length: the captured sizes [1].
     """
 
-    def __init__(
-        self, trace: Trace, scaling: Scaling, batch_size: int, length: int
-    ) -> None:
+    def __init__(self, trace: Trace, scaling: Scaling, batch_size: int, length: int) -> None:
         self._trace, self._scaling, self._length = trace, scaling, length
         self.layers, self._of_segment = traced_layers(trace)
         self._flow = Recogniser(trace, scaling, batch_size)
@@ -75,9 +73,7 @@ class Document:
         peaks = liveness.peaks(self.layers, self._of_segment)
         kinds: dict[str, tuple[int, Json]] = {}
         order = []
-        for layer, most, (kept, sent) in zip(
-            self.layers, peaks, self._borders(), strict=True
-        ):
+        for layer, most, (kept, sent) in zip(self.layers, peaks, self._borders(), strict=True):
             record = self._layer(layer)
             record["input"], record["output"] = _json(kept), _json(sent)
             record["peaks"] = {kind: [*map(_json, most[kind])] for kind in most}
@@ -104,16 +100,11 @@ class Document:
             )
         lengths = LENGTH, ONE * self._length
         is_local = all(
-            self._is_self_attention(call)
-            and self._scaling.shapes(call)[0][2] in lengths
+            self._is_self_attention(call) and self._scaling.shapes(call)[0][2] in lengths
             for call in found.core
         )
         mixes = ("convolution", "recurrence")
-        if (
-            not found.core
-            or not is_local
-            or any(c.op in mixes for c in self._trace.calls)
-        ):
+        if not found.core or not is_local or any(c.op in mixes for c in self._trace.calls):
             refusals["context"] = (
                 "only fused self-attention over the whole sequence may mix its tokens"
             )
@@ -194,11 +185,7 @@ class Document:
         }
         if layer.reused is not None:
             record["reused"] = layer.reused
-        tied = {
-            factors(c)[1].storage.name
-            for c in layer.forward
-            if c in self._found.linears
-        }
+        tied = {factors(c)[1].storage.name for c in layer.forward if c in self._found.linears}
         shared = tied.intersection(self.layers[0].parameters, self._trace.ready)
         if layer.role == "head" and shared:
             record["tied_to"] = self.layers[0].name
@@ -292,9 +279,7 @@ class Document:
         of_input, of_weight = self._gradients(call)
         record = {
             "kind": "embedding" if is_table else "linear",
-            "rows": _json(
-                product(shape if is_table else shape[:1]) * self._scaling.count(call)
-            ),
+            "rows": _json(product(shape if is_table else shape[:1]) * self._scaling.count(call)),
             "inner": weight.shape[-2],
             "columns": [each.shape[-1] for each in weights],
             "owns": [layer.relative(each.storage.name) for each in weights],

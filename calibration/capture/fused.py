@@ -73,8 +73,7 @@ _rms_norm_backward = _define(
     lambda _, inputs: [*_like(*inputs)],
 )
 _recurrence = _define(
-    "recurrence(Tensor gates, Tensor weight, Tensor bias, Tensor state)"
-    " -> (Tensor, Tensor)",
+    "recurrence(Tensor gates, Tensor weight, Tensor bias, Tensor state) -> (Tensor, Tensor)",
     lambda gates, weight, *_: (
         gates.new_empty(*gates.shape[:2], weight.shape[1]),
         gates.new_empty(*gates.shape[:2], sum(weight.shape)),
@@ -101,9 +100,7 @@ class _Attention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Any:
         count = 4 if ctx.needs_input_grad[3] else 3
-        gradients = _attention_backward(
-            gradient, ctx.saved_tensors[:count], ctx.is_causal
-        )
+        gradients = _attention_backward(gradient, ctx.saved_tensors[:count], ctx.is_causal)
         return *gradients, *(None,) * (5 - count)
 
 
@@ -159,9 +156,7 @@ def attention(
     return _Attention.apply(query, key, value, attn_mask, is_causal)
 
 
-def dropout(
-    x: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False
-) -> Tensor:
+def dropout(x: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Tensor:
     """`dropout` by one kernel that saves a boolean mask."""
     if inplace or not training or not 0 < p < 1:
         return functional.dropout(x, p, training, inplace)

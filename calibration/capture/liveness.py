@@ -113,7 +113,4 @@ class Liveness:
             return []
         rows = np.where(np.abs(rows * self._grid.max(axis=1)) < _NOISE, 0.0, rows)
         fullest = np.unique(np.round(rows @ self._grid).argmax(axis=0))
-        return [
-            Size.of(zip(self._columns, rows[place].tolist(), strict=True))
-            for place in fullest
-        ]
+        return [Size.of(zip(self._columns, rows[place].tolist(), strict=True)) for place in fullest]

@@ -44,9 +44,7 @@ class Patterns:
     partners: dict[Call, list[Call]] = field(default_factory=dict)
     experts: dict[Call, tuple[int, bool]] = field(default_factory=dict)
     core: set[Call] = field(default_factory=set)
-    divisors: dict[int, dict[str, int]] = field(
-        default_factory=lambda: defaultdict(dict)
-    )
+    divisors: dict[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
 
 
 def factors(call: Call) -> tuple[Operand, Operand]:
@@ -151,9 +149,7 @@ class Recogniser:
                 pending += self._sources[call]
         columns = [c for c in layer.forward if c in region and c in found.linears]
         inner = [c for c in layer.forward if c in region and c not in found.linears]
-        is_closed = all(
-            r in region or r is row for c in region for r in self._readers[c]
-        )
+        is_closed = all(r in region or r is row for c in region for r in self._readers[c])
         if not columns or not is_closed or all(_COPIES.fullmatch(c.op) for c in inner):
             return
         found.splits.update(dict.fromkeys(inner, Split.INNER))
@@ -211,9 +207,7 @@ class Recogniser:
         """Mark embeddings, the linear layers that give their logits, and the loss."""
         found = self._found
         tables = [
-            call
-            for call in self._sources
-            if call.op == "embedding" and self.has_whole_weight(call)
+            call for call in self._sources if call.op == "embedding" and self.has_whole_weight(call)
         ]
         for head in [c for c in self._sources if c in found.linears]:
             width, entries = factors(head)[1].shape

@@ -29,14 +29,7 @@ from rehearsal.calibration.capture.shapes import (
     shape_only,
     tensors_in,
 )
-from rehearsal.calibration.capture.trace import (
-    Call,
-    Operand,
-    Parameter,
-    Segment,
-    Storage,
-    Trace,
-)
+from rehearsal.calibration.capture.trace import Call, Operand, Parameter, Segment, Storage, Trace
 from rehearsal.models.captured.file import Precision
 
 Device = Literal["cuda", "cpu"]
@@ -49,11 +42,7 @@ def build_without_data(
 ) -> tuple[nn.Module, Any]:
     """Call `build` so that its large tensors take no memory."""
     try:
-        with (
-            torch.random.fork_rng(devices=[]),
-            CudaRules().applied(),
-            Shapes(is_building=True),
-        ):
+        with torch.random.fork_rng(devices=[]), CudaRules().applied(), Shapes(is_building=True):
             torch.manual_seed(0)
             return built(build, batch_size, length)
     except CaptureError:
@@ -102,9 +91,7 @@ def record(
         except DataDependentError as error:
             raise DataDependentError(error.operator, recorder.place) from error
         except Exception as error:
-            kind = (
-                "" if isinstance(error, CaptureError) else f"{type(error).__name__}: "
-            )
+            kind = "" if isinstance(error, CaptureError) else f"{type(error).__name__}: "
             raise CaptureError(f"{recorder.place}: {kind}{error}") from error
         return recorder.finish()
 
@@ -201,9 +188,7 @@ class _Recorder(Shapes):
         for name, parameter in root.named_parameters():
             self._storage(parameter, -1, "parameter").name = name
             self.trace.parameters[name] = Parameter(
-                tuple(parameter.shape),
-                parameter.requires_grad,
-                tuple(paths[id(parameter)]),
+                tuple(parameter.shape), parameter.requires_grad, tuple(paths[id(parameter)])
             )
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(partial(self._ready, name))
@@ -223,13 +208,7 @@ class _Recorder(Shapes):
         self.trace.num_forward = len(self.trace.calls)
         self._owner = self.trace.calls[-1]
         torch.autograd.graph._engine_run_backward(
-            (loss,),
-            (gradient,),
-            False,
-            False,
-            (),
-            allow_unreachable=True,
-            accumulate_grad=True,
+            (loss,), (gradient,), False, False, (), allow_unreachable=True, accumulate_grad=True
         )
 
     def finish(self) -> Trace:
@@ -256,9 +235,7 @@ class _Recorder(Shapes):
         gradient = self._storage(parameter.grad, len(self.trace.calls) - 1)
         gradient.origin, gradient.name = "gradient", name
 
-    def _storage(
-        self, tensor: torch.Tensor, born: int, origin: Any = "call"
-    ) -> Storage:
+    def _storage(self, tensor: torch.Tensor, born: int, origin: Any = "call") -> Storage:
         memory = tensor.untyped_storage()
         key = memory._cdata
         if key not in self._live:
@@ -291,11 +268,7 @@ class _Recorder(Shapes):
             raise CaptureError("sparse gradients are not supported; set sparse=False")
         result = super().run(op, args, kwargs)
         name, kind, options = _described(op)
-        if (
-            name in _RANDOM
-            and not isinstance(result, ShapeOnly)
-            and result.numel() == 1
-        ):
+        if name in _RANDOM and not isinstance(result, ShapeOnly) and result.numel() == 1:
             result.fill_(1.0)  # LayerDrop then keeps every layer
         node = torch.autograd._get_sequence_nr() - 1
         is_new_node = not self._nodes or node > self._nodes[-1]
@@ -327,9 +300,7 @@ class _Recorder(Shapes):
         node = self._owner and torch._C._current_autograd_node()
         # AccumulateGrad and the nodes of a reentrant checkpoint are newer than all.
         if node and node._sequence_nr() <= self._nodes[-1]:
-            self._owner = self._owners[
-                bisect_right(self._nodes, node._sequence_nr()) - 1
-            ]
+            self._owner = self._owners[bisect_right(self._nodes, node._sequence_nr()) - 1]
         return self._owner
 
 

@@ -27,9 +27,7 @@ class Axis:
         sizes: the variable's value in each.
     """
 
-    def __init__(
-        self, first: Trace, second: Trace, variable: Size, sizes: tuple[int, int]
-    ) -> None:
+    def __init__(self, first: Trace, second: Trace, variable: Size, sizes: tuple[int, int]) -> None:
         self.line = variable, *sizes
         self.proportion = variable * (1 / sizes[0])
         self.calls: dict[Call, Call] = {}
@@ -140,12 +138,9 @@ _Line = tuple[Size, int, int]
 
 
 @lru_cache(maxsize=4096)
-def _shape(
-    lines: tuple[_Line, ...], shapes: tuple[tuple[int, ...], ...]
-) -> tuple[Size, ...]:
+def _shape(lines: tuple[_Line, ...], shapes: tuple[tuple[int, ...], ...]) -> tuple[Size, ...]:
     return tuple(
-        product(_growth(line, first, n) for line, n in zip(lines, others, strict=True))
-        * first
+        product(_growth(line, first, n) for line, n in zip(lines, others, strict=True)) * first
         for first, *others in zip(*shapes, strict=True)
     )
 

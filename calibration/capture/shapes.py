@@ -38,9 +38,7 @@ class ShapeOnly(torch.Tensor):
     __torch_function__ = torch._C._disabled_torch_function_impl
 
     @classmethod
-    def __torch_dispatch__(
-        cls, op: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(cls, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Compute shapes outside a `Shapes` mode too."""
         return Shapes().run(op, args, kwargs or {})
 
@@ -121,9 +119,7 @@ class Shapes(TorchDispatchMode):
         self._is_building = is_building
         self._overwritten: WeakSet[Any] = WeakSet()
 
-    def __torch_dispatch__(
-        self, op: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run one operator."""
         with torch._C.DisableTorchFunction():
             return self.run(op, args, kwargs or {})
@@ -223,9 +219,7 @@ def _key(value: Any) -> Any:
     return type(value), value  # 1 == 1.0 == True, but they promote differently
 
 
-def _result_layouts(
-    op: Any, args: Any, kwargs: dict[str, Any], inputs: list[torch.Tensor]
-) -> Any:
+def _result_layouts(op: Any, args: Any, kwargs: dict[str, Any], inputs: list[torch.Tensor]) -> Any:
     """An operator's result with layouts in place of tensors."""
     key = op, _key(args), _key([*kwargs.items()]), torch.get_default_dtype()
     if key not in _LAYOUTS:
@@ -241,9 +235,7 @@ def _from_meta_kernel(
 
     def on_meta(tensor: torch.Tensor) -> torch.Tensor:
         dtype = tensor.dtype
-        twin = torch.empty_strided(
-            tensor.shape, tensor.stride(), dtype=dtype, device="meta"
-        )
+        twin = torch.empty_strided(tensor.shape, tensor.stride(), dtype=dtype, device="meta")
         if id(tensor) in positions:
             written[id(twin)] = _Written(positions[id(tensor)])
         return twin
@@ -260,9 +252,7 @@ def _from_meta_kernel(
     if any(argument.name == "device" for argument in op._schema.arguments):
         kwargs = {**kwargs, "device": torch.device("meta")}
     if op is aten._grouped_mm.default:
-        return described(
-            _grouped_product(*args[:2], *args[2:3] or [kwargs.get("offs")])
-        )
+        return described(_grouped_product(*args[:2], *args[2:3] or [kwargs.get("offs")]))
     return described(op(*args, **kwargs))
 
 

@@ -124,9 +124,7 @@ class Trace:
     def is_saved(self, storage: Storage) -> bool:
         """Whether a storage is an activation or input that backward starts with."""
         is_alive = storage.died is None or storage.died > self.num_forward
-        is_made = (
-            storage.origin in {"call", "input"} and storage.born < self.num_forward
-        )
+        is_made = storage.origin in {"call", "input"} and storage.born < self.num_forward
         return is_alive and is_made
 
     def saver(self, storage: Storage) -> Call:

@@ -90,9 +90,7 @@ class _Tracer:
             return
         self._lengths = self.length, self.length // 2 if self.length > 3 else 4
         try:
-            self._other = build_without_data(
-                build, request.batch_size, self._lengths[1]
-            )
+            self._other = build_without_data(build, request.batch_size, self._lengths[1])
         except CaptureError as error:
             self._fix_length(error)
 

@@ -23,11 +23,7 @@ _TOKEN_LABELS = (
     *("CausalLM", "LMHeadModel", "MaskedLM", "ConditionalGeneration"),
     *("TokenClassification", "EncoderDecoderModel"),
 )
-_SAMPLE_LABELS = (
-    "SequenceClassification",
-    "ImageClassification",
-    "AudioClassification",
-)
+_SAMPLE_LABELS = ("SequenceClassification", "ImageClassification", "AudioClassification")
 _LENGTH = 4096
 _IMAGE = 224
 _PATCHES = 32
@@ -73,9 +69,7 @@ class Recipe:
         if sequence_length:
             inputs |= self._tokens(batch_size, sequence_length, inputs)
         if not inputs:
-            raise CaptureError(
-                f"the inputs of {self._class.__name__} are not known; {_REMEDY}"
-            )
+            raise CaptureError(f"the inputs of {self._class.__name__} are not known; {_REMEDY}")
         if self._class.__name__.endswith(_SAMPLE_LABELS):
             inputs["labels"] = torch.zeros(batch_size, dtype=torch.long)
         flags = {"use_cache": False, "return_loss": True}
@@ -107,12 +101,9 @@ class Recipe:
         self._note(f"each sample has one image of {height} x {width} pixels")
         frames = [vision.num_frames] if getattr(vision, "num_frames", None) else []
         frames += [1] * (
-            "pixel_attention_mask" in self._arguments
-            and "image_sizes" not in self._arguments
+            "pixel_attention_mask" in self._arguments and "image_sizes" not in self._arguments
         )
-        images = {
-            "pixel_values": torch.randn(batch_size, *frames, channels, height, width)
-        }
+        images = {"pixel_values": torch.randn(batch_size, *frames, channels, height, width)}
         if "image_sizes" in self._arguments and vision.model_type == "pixtral":
             images["image_sizes"] = torch.tensor([[height, width]] * batch_size)
         return images
@@ -125,14 +116,10 @@ class Recipe:
         if "input_features" in self._arguments and hasattr(config, "num_mel_bins"):
             frames = 2 * config.max_source_positions  # the encoder halves them
             self._note(f"each sample has {frames:,} audio frames")
-            return {
-                "input_features": torch.randn(batch_size, config.num_mel_bins, frames)
-            }
+            return {"input_features": torch.randn(batch_size, config.num_mel_bins, frames)}
         return {}
 
-    def _tokens(
-        self, batch_size: int, length: int, images: dict[str, Any]
-    ) -> dict[str, Any]:
+    def _tokens(self, batch_size: int, length: int, images: dict[str, Any]) -> dict[str, Any]:
         """Token ids without padding, which start with an image's placeholders."""
         ids = torch.full((batch_size, length), _TEXT_TOKEN)
         inputs = {"input_ids": ids} if "input_ids" in self._arguments else {}
@@ -190,9 +177,7 @@ def _config(source: str, values: dict[str, Any], *, is_trusted: bool) -> Any:
         if kind in transformers.CONFIG_MAPPING:
             plain = {k: v for k, v in values.items() if k not in _NEVER_READ}
             return transformers.CONFIG_MAPPING[kind].from_dict(_without_kernels(plain))
-        return transformers.AutoConfig.from_pretrained(
-            _folder(source), trust_remote_code=True
-        )
+        return transformers.AutoConfig.from_pretrained(_folder(source), trust_remote_code=True)
     except Exception as error:
         raise CaptureError(f"{source}: {type(error).__name__}: {error}") from error
 

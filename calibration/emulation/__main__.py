@@ -18,11 +18,7 @@ import click
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.exchange import Flow, exchange
 from rehearsal.calibration.emulation.network import EmulatedNetwork
-from rehearsal.calibration.emulation.prediction import (
-    Constants,
-    measure_constants,
-    predict,
-)
+from rehearsal.calibration.emulation.prediction import Constants, measure_constants, predict
 from rehearsal.calibration.emulation.shape import Shape
 from rehearsal.calibration.program import run_program
 from rehearsal.calibration.scoring.statistics import summarize
@@ -70,21 +66,13 @@ def main(words: list[str] | None = None) -> int:
 
 
 @click.command("emulation")
-@click.option(
-    "--bandwidth", "rate", default="100 Mbit/s", help="Bandwidth of each link."
-)
+@click.option("--bandwidth", "rate", default="100 Mbit/s", help="Bandwidth of each link.")
 @click.option("--seed", type=int, default=1, help="Random seed for the flows.")
 @click.option("--rounds", type=int, default=3, help="Number of rounds per topology.")
 @click.option("--queueing", type=click.Choice(["fair", "first-come"]), default="fair")
-@click.option(
-    "--unplug", is_flag=True, help="Finish by disconnecting one link of each topology."
-)
+@click.option("--unplug", is_flag=True, help="Finish by disconnecting one link of each topology.")
 def _demonstrate(
-    rate: str,
-    seed: int,
-    rounds: int,
-    queueing: Literal["fair", "first-come"],
-    unplug: bool,
+    rate: str, seed: int, rounds: int, queueing: Literal["fair", "first-come"], unplug: bool
 ) -> None:
     """Predict and measure random flows on four emulated topologies."""
     try:
@@ -105,11 +93,7 @@ def _demonstrate(
 
 
 def _show(
-    bandwidth: BytesPerSecond,
-    shape: Shape,
-    constants: Constants,
-    rng: Random,
-    rounds: int,
+    bandwidth: BytesPerSecond, shape: Shape, constants: Constants, rng: Random, rounds: int
 ) -> None:
     """Run rounds of random flows on every graph and print all of them."""
     _say(f"{'flow':32}{'alone':>9}{'predicted':>11}{'measured':>10}{'error':>9}")

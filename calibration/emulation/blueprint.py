@@ -132,24 +132,15 @@ def chambers(wiring: Wiring, shape: Shape, *, with_delay: bool) -> list[Chamber]
 
 
 def _chamber(
-    network: Network,
-    node: int,
-    onward: dict[int, int],
-    shape: Shape,
-    shaped: list[Shaped],
+    network: Network, node: int, onward: dict[int, int], shape: Shape, shaped: list[Shaped]
 ) -> Chamber:
     """Setup of one node's namespace."""
     leaving = [k for k in range(network.num_links) if network.source[k] == node]
-    cables = {
-        cable_name(link): list(_joined(network, link, onward, shape))
-        for link in leaving
-    }
+    cables = {cable_name(link): list(_joined(network, link, onward, shape)) for link in leaving}
     return Chamber(
         label=network.labels[node],
         settings=_settings(shape),
-        veths=[
-            Veth(cable_name(k), int(network.target[k])) for k in leaving if k % 2 == 0
-        ],
+        veths=[Veth(cable_name(k), int(network.target[k])) for k in leaving if k % 2 == 0],
         ip=[
             "link set lo up",
             f"link add {HOME} type veth peer name behind0",
@@ -163,9 +154,7 @@ def _chamber(
     )
 
 
-def _joined(
-    network: Network, link: int, onward: dict[int, int], shape: Shape
-) -> Iterable[str]:
+def _joined(network: Network, link: int, onward: dict[int, int], shape: Shape) -> Iterable[str]:
     """Lines that bring a link's interface up, with all routes over it."""
     name, here = cable_name(link), address_of(int(network.source[link]))
     there = address_of(int(network.target[link]))

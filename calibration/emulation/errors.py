@@ -22,6 +22,4 @@ class EmulationUnavailable(RehearsalError):  # noqa: N818 - says what holds
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
-        super().__init__(
-            f"network emulation is not available on this machine: {reason}"
-        )
+        super().__init__(f"network emulation is not available on this machine: {reason}")

@@ -63,11 +63,7 @@ def exchange(
         begin = time.monotonic() + _READY
         for agent in agents.values():
             _tell(agent, repr(begin))
-        ends = {
-            int(k): end
-            for answer in _heard(network, agents)
-            for k, end in answer.items()
-        }
+        ends = {int(k): end for answer in _heard(network, agents) for k, end in answer.items()}
     finally:
         for agent in agents.values():
             agent.kill()
@@ -101,9 +97,7 @@ def _task(
             if flow.sender == host
         ],
         "receive": [
-            (number, flow.size)
-            for number, flow in enumerate(flows)
-            if flow.receiver == host
+            (number, flow.size) for number, flow in enumerate(flows) if flow.receiver == host
         ],
     }
 
@@ -115,9 +109,7 @@ def _tell(agent: subprocess.Popen[str], line: str) -> None:
         file.flush()
 
 
-def _heard(
-    network: EmulatedNetwork, agents: dict[int, subprocess.Popen[str]]
-) -> list[Any]:
+def _heard(network: EmulatedNetwork, agents: dict[int, subprocess.Popen[str]]) -> list[Any]:
     """One answer of every agent, whichever comes first.
 
     Raises:

@@ -43,9 +43,7 @@ _LACKS = {
     ),
     "veth": "the kernel has no virtual Ethernet support (module veth)",
     "tbf": "the kernel has no token bucket filter (module sch_tbf)",
-    "forwarding": (
-        "/proc/sys is read-only in a namespace, so IP forwarding cannot be enabled"
-    ),
+    "forwarding": ("/proc/sys is read-only in a namespace, so IP forwarding cannot be enabled"),
 }
 
 

@@ -23,12 +23,7 @@ from typing import Any, Self
 import numpy as np
 
 import rehearsal
-from rehearsal.calibration.emulation.blueprint import (
-    HOME,
-    address_of,
-    cable_name,
-    chambers,
-)
+from rehearsal.calibration.emulation.blueprint import HOME, address_of, cable_name, chambers
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.host_process import Inside
 from rehearsal.calibration.emulation.machine import NAMESPACES, command, require
@@ -102,11 +97,7 @@ class EmulatedNetwork:
         return HOME
 
     def run(
-        self,
-        host: int,
-        argv: Sequence[str],
-        env: Mapping[str, str] | None = None,
-        **options: Any,
+        self, host: int, argv: Sequence[str], env: Mapping[str, str] | None = None, **options: Any
     ) -> Inside:
         """Start a process inside a host; it sees the files of this machine.
 
@@ -225,9 +216,7 @@ class EmulatedNetwork:
     def _host(self, host: int) -> int:
         if host not in self.hosts:
             last = self.hosts[-1]
-            raise EmulationError(
-                f"host {host} does not exist; valid hosts are 0 … {last}"
-            )
+            raise EmulationError(f"host {host} does not exist; valid hosts are 0 … {last}")
         return host
 
 

@@ -53,9 +53,7 @@ def measure_constants(
     return Constants(rate / bandwidth, max(small - sizes[0] / rate, 0.0))
 
 
-def predict(
-    wiring: Wiring, flows: Sequence[Flow], constants: Constants
-) -> list[Seconds]:
+def predict(wiring: Wiring, flows: Sequence[Flow], constants: Constants) -> list[Seconds]:
     """Time of each flow if links are shared at max-min fair rates [s].
 
     Args:

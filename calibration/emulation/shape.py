@@ -84,9 +84,7 @@ def lines(link: Shaped, shape: Shape) -> list[str]:
 
 def _first_come(link: Shaped, shape: Shape) -> Iterable[str]:
     limits = f"burst {shape.burst} limit {shape.queue * shape.frame}"
-    yield (
-        f"qdisc add dev {link.device} root handle 1: tbf rate {_rate(link)} {limits}"
-    )
+    yield (f"qdisc add dev {link.device} root handle 1: tbf rate {_rate(link)} {limits}")
     if link.delay > 0:
         yield f"qdisc add dev {link.device} parent 1: {_waiting(link, shape)}"
 
@@ -99,10 +97,7 @@ def _fair(link: Shaped, shape: Shape) -> Iterable[str]:
     numbers = range(_FIRST_PAIR, _FIRST_PAIR + len(link.pairs))
     classes = [(_OTHERS, 1), (_SHORT, 0), *((number, 1) for number in numbers)]
     yield f"qdisc add dev {device} root handle 1: htb default {_OTHERS:x}"
-    yield (
-        f"class add dev {device} parent 1: classid 1:1 htb "
-        f"rate {rate} ceil {rate} {buckets}"
-    )
+    yield (f"class add dev {device} parent 1: classid 1:1 htb rate {rate} ceil {rate} {buckets}")
     for number, turn in classes:
         name = f"dev {device} parent 1:1 classid 1:{number:x}"
         yield f"class add {name} {borrowing} prio {turn}"

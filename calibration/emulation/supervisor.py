@@ -77,10 +77,7 @@ class Supervisor:
             enter_network(file)
             text = _run([self._ip, "-json", "link", "show"], "")
             flags_of.append(
-                {
-                    interface["ifname"]: interface["flags"]
-                    for interface in json.loads(text)
-                }
+                {interface["ifname"]: interface["flags"] for interface in json.loads(text)}
             )
         return flags_of
 

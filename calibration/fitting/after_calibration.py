@@ -20,28 +20,15 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean, geometric_mean, median
 
-from rehearsal.calibration.fitting.observations import (
-    Observation,
-    is_quick,
-    observations,
-)
+from rehearsal.calibration.fitting.observations import Observation, is_quick, observations
 from rehearsal.calibration.from_run.posterior import measured_run, update
 from rehearsal.calibration.score_files.files import read_score_files
 from rehearsal.calibration.score_files.records import ScoreFile
-from rehearsal.calibration.scoring.calibrated import (
-    FILE,
-    FORMAT,
-    Calibrated,
-    calibrated_rows,
-)
+from rehearsal.calibration.scoring.calibrated import FILE, FORMAT, Calibrated, calibrated_rows
 from rehearsal.calibration.scoring.coverage import of_others
 from rehearsal.calibration.scoring.folds import left_out_values
 from rehearsal.simulator.prediction.intervals.calibrated import narrowing
-from rehearsal.simulator.prediction.intervals.probing import (
-    effects,
-    profile_at,
-    time_at,
-)
+from rehearsal.simulator.prediction.intervals.probing import effects, profile_at, time_at
 from rehearsal.simulator.prediction.intervals.published import published
 from rehearsal.simulator.prediction.intervals.regimes import regime_of
 from rehearsal.simulator.prediction.step.job import staged
@@ -91,9 +78,7 @@ def tested(runs: Sequence[Observation]) -> Iterator[Calibrated]:
         yield Calibrated(run.table, run.source, found.runs.device, regime, *numbers)
 
 
-def by_source(
-    rows: Iterable[Calibrated], value: Callable[[Calibrated], float]
-) -> list[float]:
+def by_source(rows: Iterable[Calibrated], value: Callable[[Calibrated], float]) -> list[float]:
     """Each source's mean of a value, with its tables and devices weighted equally."""
     found: dict[str, dict[tuple[str, str], list[float]]] = defaultdict(dict)
     for row in rows:

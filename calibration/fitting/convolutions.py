@@ -83,11 +83,7 @@ def fit(table: Mapping[str, Any], boards: Sequence[Board]) -> Numbers:
 
 
 def residuals(
-    table: Mapping[str, Any],
-    boards: Sequence[Board],
-    values: Numbers,
-    *,
-    is_fit: bool = True,
+    table: Mapping[str, Any], boards: Sequence[Board], values: Numbers, *, is_fit: bool = True
 ) -> list[Numbers]:
     """Log(predicted ÷ measured) of each device's rows, of those fitted on or others."""
     given = iter(map(float, values))

@@ -82,13 +82,10 @@ class Declaration:
     def values(self, fitted: Mapping[str, Any]) -> dict[str, Any]:
         """All constants, given the fitted ones; values may be arrays."""
         constants: dict[str, Any] = {
-            fixed.name: parse_quantity(fixed.text, unit_of(fixed.name))
-            for fixed in self.fixed
+            fixed.name: parse_quantity(fixed.text, unit_of(fixed.name)) for fixed in self.fixed
         }
         constants |= fitted
-        return constants | {
-            name: constants[source] for name, source in self.same.items()
-        }
+        return constants | {name: constants[source] for name, source in self.same.items()}
 
     def names(self) -> list[str]:
         """Names of all constants in the order of a profile file."""
@@ -97,13 +94,9 @@ class Declaration:
 
     def reasons(self) -> dict[str, str]:
         """Reason for the value of each constant, in the order of a profile file."""
-        reasons_of = {
-            constant.name: f"fitted; {constant.why}" for constant in self.fitted
-        }
+        reasons_of = {constant.name: f"fitted; {constant.why}" for constant in self.fitted}
         reasons_of |= {constant.name: constant.why for constant in self.fixed}
-        reasons_of |= {
-            name: f"taken to be {source}" for name, source in self.same.items()
-        }
+        reasons_of |= {name: f"taken to be {source}" for name, source in self.same.items()}
         return {name: reasons_of[name] for name in self.names()}
 
     def start_profile(self) -> Profile:
@@ -197,8 +190,7 @@ class _Reader:
         for name, source in self.constants("same").items():
             if source not in followed:
                 self.faults.add(
-                    ("same", name),
-                    f"{source!r} is neither a fitted nor a fixed constant",
+                    ("same", name), f"{source!r} is neither a fitted nor a fixed constant"
                 )
 
     def check_numbers(self) -> None:
@@ -242,9 +234,7 @@ class _Reader:
                 for name, entry in self.constants("fitted").items()
             ),
             fixed=tuple(
-                Fixed(
-                    name=name, text=str(entry["value"]), why=str(entry.get("why", ""))
-                )
+                Fixed(name=name, text=str(entry["value"]), why=str(entry.get("why", "")))
                 for name, entry in self.constants("fixed").items()
             ),
             same=self.constants("same"),

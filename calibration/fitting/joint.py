@@ -60,9 +60,7 @@ def measured_rows(found: Sequence[Observation]) -> tuple[list[Measured], Ratio]:
 
 
 def _refine_all(
-    rows: Sequence[Measured],
-    found: Sequence[Observation],
-    values_of: Callable[[str], Values],
+    rows: Sequence[Measured], found: Sequence[Observation], values_of: Callable[[str], Values]
 ) -> Ratio:
     """Refine every row at its source's values; the worst error before that [1]."""
     errors = []

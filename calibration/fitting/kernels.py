@@ -105,16 +105,12 @@ class KernelProblem:
         offered = LIBRARIES.get(self.table["device"], profile.convolutions)
         profile = replace(profile, in_step=1.0, convolutions=offered)
         pricer = _pricer(self.table, profile)
-        return np.array(
-            [float(sum(map(pricer.kernel_time, kernel.works))) for kernel in kernels]
-        )
+        return np.array([float(sum(map(pricer.kernel_time, kernel.works))) for kernel in kernels])
 
     def fit(self, kind: str) -> dict[str, float]:
         """Constants that suit the fitted rows of a kind best."""
         names = self.constants(kind)
-        rows = [
-            kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit
-        ]
+        rows = [kernel for kernel in self.kernels if kernel.kind == kind and kernel.is_fit]
         measured = np.array([kernel.time for kernel in rows])
         start, low, high = (
             np.log([float(self.table["fitted"][name][key]) for name in names])
@@ -152,9 +148,7 @@ def read_kernels(name: str) -> KernelProblem:
 
 def fit_all(problem: KernelProblem) -> dict[str, float]:
     """All constants of a problem, each kind of kernels by itself."""
-    kinds = dict.fromkeys(
-        bounds["on"] for bounds in problem.table.get("fitted", {}).values()
-    )
+    kinds = dict.fromkeys(bounds["on"] for bounds in problem.table.get("fitted", {}).values())
     values: dict[str, float] = {}
     for kind in kinds:
         values |= problem.fit(kind)
@@ -173,19 +167,13 @@ def _kernels(table: Mapping[str, Any]) -> Iterator[Timed]:
     fitted = {given["on"] for given in table.get("fitted", {}).values()}
     seen: dict[str, int] = {}
     element = element_bytes(table["precision"])
-    chosen = {
-        "device": table["device"],
-        "peak": table["precision"],
-        "element": f"{element:g}",
-    }
+    chosen = {"device": table["device"], "peak": table["precision"], "element": f"{element:g}"}
     for row in csv.DictReader(line for line in lines if not line.startswith("#")):
         if any(row.get(key, value) != value for key, value in chosen.items()):
             continue
         kind = row.get("kind", "product")
         is_attention = kind == "attention"
-        works, flop = (
-            attention_works(row) if is_attention else product_works(row, element)
-        )
+        works, flop = attention_works(row) if is_attention else product_works(row, element)
         time = measured_time(row, flop)
         if time < shortest:
             continue
@@ -221,12 +209,7 @@ def product_works(row: Mapping[str, str], element: Bytes) -> tuple[tuple[Work], 
     rows, columns, inner = (float(row[key]) for key in ("rows", "columns", "inner"))
     batch = float(row.get("batch", "1"))
     work = matrix_work(
-        row["id"],
-        rows=rows,
-        columns=columns,
-        inner=inner,
-        batch=batch,
-        element=element,
+        row["id"], rows=rows, columns=columns, inner=inner, batch=batch, element=element
     )
     if row.get("kind") == "grouped":
         work = replace(work, kind="grouped")
@@ -237,13 +220,10 @@ def product_works(row: Mapping[str, str], element: Bytes) -> tuple[tuple[Work], 
 def attention_works(row: Mapping[str, str]) -> tuple[tuple[Work, ...], Flop]:
     """Attention kernels of a published row, and the FLOP that its rate counts."""
     heads, tokens, width, value_width, kv_heads = (
-        int(row[key])
-        for key in ("heads", "tokens", "key_width", "value_width", "kv_heads")
+        int(row[key]) for key in ("heads", "tokens", "key_width", "value_width", "kv_heads")
     )
     causal = row.get("causal", "true") == "true"
-    kernel = FlashAttention(
-        row["id"], heads, tokens, width, causal, value_width, kv_heads
-    )
+    kernel = FlashAttention(row["id"], heads, tokens, width, causal, value_width, kv_heads)
     share = Share(float(row["batch"]))
     full = 2.0 * share.samples * heads * tokens * tokens * (width + value_width)
     forward, backward = kernel.forward(share), kernel.backward_input(share)

@@ -66,11 +66,7 @@ class Problem:
     """The weighted residuals as a function of the logs of the constants."""
 
     def __init__(
-        self,
-        declaration: Declaration,
-        rows: Rows,
-        used: Chosen,
-        near: Near | None = None,
+        self, declaration: Declaration, rows: Rows, used: Chosen, near: Near | None = None
     ) -> None:
         self._declaration, self._rows, self._used = declaration, rows, used
         self._near = near
@@ -145,9 +141,7 @@ def solve(declaration: Declaration, rows: Rows, start: Numbers) -> Solution:
     )
 
 
-def solve_near(
-    declaration: Declaration, rows: Rows, used: Chosen, near: Near
-) -> OptimizeResult:
+def solve_near(declaration: Declaration, rows: Rows, used: Chosen, near: Near) -> OptimizeResult:
     """The constants that suit the rows in `used` best, if step times are as `near`."""
     low, high = bounds(declaration)
     problem = Problem(declaration, rows, used, near)
@@ -155,10 +149,7 @@ def solve_near(
         problem.residuals,
         near.logs,
         jac=problem.jacobian,
-        bounds=(
-            np.maximum(low, near.logs - _REACH),
-            np.minimum(high, near.logs + _REACH),
-        ),
+        bounds=(np.maximum(low, near.logs - _REACH), np.minimum(high, near.logs + _REACH)),
         method="trf",
         x_scale=1.0,
         xtol=_SOLVED,

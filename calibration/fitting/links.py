@@ -29,9 +29,7 @@ from rehearsal.calibration.score_files.files import read_score_file
 from rehearsal.calibration.scoring.score import row_plan
 from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.process.writing import write_text
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import PROFILES, named_profile, parse_profile
@@ -189,13 +187,7 @@ _NAMES = sorted(path.stem for path in FOLDER.glob("*.toml"))
 
 
 @click.command("fitting.links", epilog="\b\nNAME:\n  " + "\n  ".join(_NAMES))
-@click.argument(
-    "names",
-    metavar="NAME...",
-    nargs=-1,
-    required=True,
-    type=click.Choice(_NAMES),
-)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True, type=click.Choice(_NAMES))
 def _fit(names: Sequence[str]) -> None:
     """Fit the link models NAME, and write their profiles."""
     for name in names:

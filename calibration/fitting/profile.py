@@ -25,13 +25,9 @@ __all__ = ["Fit", "fit", "fit_named", "main"]
 @click.command("fitting.profile", epilog=f"NAME: {', '.join(declared_names())}")
 @click.argument("name")
 @click.option(
-    "--output",
-    type=FILE,
-    help="Output file. Default: NAME-fitted.toml in the current folder.",
+    "--output", type=FILE, help="Output file. Default: NAME-fitted.toml in the current folder."
 )
-@click.option(
-    "--dry-run", is_flag=True, help="Print the profile instead of writing it."
-)
+@click.option("--dry-run", is_flag=True, help="Print the profile instead of writing it.")
 def _fit(name: str, output: Path | None, dry_run: bool) -> None:
     """Fit a stand-alone profile's constants to published step times."""
     fitted = fit_named(name)

@@ -73,9 +73,7 @@ def profile_text(fitted: Fit, date: str) -> str:
             f"{path.name}: {(fitted.rows.groups == number).sum()} rows"
             for number, path in enumerate(declaration.on)
         ],
-        "loss": (
-            "soft_l1 on log(predicted / measured), with equal total weight per file"
-        ),
+        "loss": ("soft_l1 on log(predicted / measured), with equal total weight per file"),
         "loss_scale": declaration.loss_scale,
         "cost": round(fitted.solution.cost, 3),
         "folds": declaration.folds,
@@ -91,10 +89,7 @@ def profile_text(fitted: Fit, date: str) -> str:
         **declaration.nested(texts),
         "reasons": declaration.reasons(),
         "standard_errors_of_logs": _deviations(fitted),
-        "covariance_of_logs": {
-            "names": free,
-            "rows": Matrix(fitted.covariance.tolist(), ".3e"),
-        },
+        "covariance_of_logs": {"names": free, "rows": Matrix(fitted.covariance.tolist(), ".3e")},
         "fit": record,
     }
     heading = (

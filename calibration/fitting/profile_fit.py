@@ -21,12 +21,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from rehearsal.calibration.fitting.declaration import Declaration, read_declaration
-from rehearsal.calibration.fitting.least_squares import (
-    Solution,
-    bounds,
-    solve,
-    solve_near,
-)
+from rehearsal.calibration.fitting.least_squares import Solution, bounds, solve, solve_near
 from rehearsal.calibration.fitting.repricing import Numbers
 from rehearsal.calibration.fitting.rows import Chosen, Rows, folds, lowered_rows
 from rehearsal.calibration.score_files.files import read_score_files
@@ -90,8 +85,7 @@ def fit(declaration: Declaration, rows: Rows) -> Fit:
         declaration=declaration,
         values=dict(zip(names, map(float, np.exp(solution.logs)), strict=True)),
         standard_errors={
-            name: float(deviations[name]) if name in deviations else None
-            for name in names
+            name: float(deviations[name]) if name in deviations else None for name in names
         },
         covariance=covariance,
         at_bound=tuple(name for name in names if name not in free),

@@ -21,13 +21,7 @@ from rehearsal.simulator.engines.graph import Graph, build_graph, make_pace
 from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.engines.order import order_of
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    arrange,
-    job_graph,
-    make_pricer,
-    priced,
-)
+from rehearsal.simulator.prediction.step.job import Job, arrange, job_graph, make_pricer, priced
 from rehearsal.simulator.prediction.step.steady import Run, few_rounds
 from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.pricing.pricer import Pricer
@@ -138,17 +132,14 @@ class Structure:
         prices = [pricer.body(body) for body in self.bodies]
         parts = [
             np.array(
-                [np.broadcast_to(getattr(p, part.name), count) for p in prices],
-                dtype=float,
+                [np.broadcast_to(getattr(p, part.name), count) for p in prices], dtype=float
             ).T.tolist()
             for part in fields(Price)
         ]
         slowdowns = np.broadcast_to(profile.overlap_slowdown, count).tolist()
         return np.array(
             [
-                self._time(
-                    [Price(*values) for values in zip(*columns, strict=True)], kappa
-                )
+                self._time([Price(*values) for values in zip(*columns, strict=True)], kappa)
                 for *columns, kappa in zip(*parts, slowdowns, strict=True)
             ]
         )

@@ -10,12 +10,7 @@ from itertools import compress
 import numpy as np
 from numpy.typing import NDArray
 
-from rehearsal.calibration.fitting.repricing import (
-    Kernels,
-    Numbers,
-    Structure,
-    structure,
-)
+from rehearsal.calibration.fitting.repricing import Kernels, Numbers, Structure, structure
 from rehearsal.calibration.score_files.records import Row, ScoreFile
 from rehearsal.calibration.scoring.score import row_plan
 from rehearsal.simulator.errors import Fault, PlanError
@@ -83,9 +78,7 @@ def lowered_rows(files: Sequence[ScoreFile], profile: Profile) -> Rows:
             plan = row_plan(file, row)
             time = _step_time(row, plan) if isinstance(plan, Plan) else None
             if time is None or not isinstance(plan, Plan):
-                problem = (
-                    "is marked for fitting, but has no measured step time or throughput"
-                )
+                problem = "is marked for fitting, but has no measured step time or throughput"
                 faults.append(Fault(row.id, problem, given=row.place))
                 continue
             ids.append(f"{file.path}: {row.id}")
@@ -94,9 +87,7 @@ def lowered_rows(files: Sequence[ScoreFile], profile: Profile) -> Rows:
             measured.append(time)
             groups.append(number)
     if not ids and not faults:
-        faults.append(
-            Fault("fit", "no row in these files is marked for fitting (fit = true)")
-        )
+        faults.append(Fault("fit", "no row in these files is marked for fitting (fit = true)"))
     if faults:
         raise PlanError(faults, ", ".join(file.path for file in files))
     return Rows(

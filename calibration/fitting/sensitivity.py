@@ -46,9 +46,7 @@ def step_time(plan: Plan, values: Values | None = None) -> Seconds:
     return time + reading_wait(plan, time)
 
 
-def linearised(
-    plan: Plan, values: Values | None = None, names: list[str] | None = None
-) -> Linear:
+def linearised(plan: Plan, values: Values | None = None, names: list[str] | None = None) -> Linear:
     """The tangent by finite differences; the plan is lowered once and repriced.
 
     Args:

@@ -40,10 +40,7 @@ def step_rows(table: Mapping[str, Any], profile: Profile) -> Rows:
 
 
 def fit_steps(
-    table: Mapping[str, Any],
-    profile: Profile,
-    rows: Rows,
-    used: Chosen | None = None,
+    table: Mapping[str, Any], profile: Profile, rows: Rows, used: Chosen | None = None
 ) -> dict[str, float]:
     """Constants that suit rows best, the others as they are.
 
@@ -62,9 +59,7 @@ def fit_steps(
         return np.asarray(np.log(times / rows.measured[chosen]))
 
     start = np.log([float(table["constants"][name]) for name in names])
-    solution = least_squares(
-        residuals, start, loss="soft_l1", f_scale=_LOSS_SCALE, diff_step=_STEP
-    )
+    solution = least_squares(residuals, start, loss="soft_l1", f_scale=_LOSS_SCALE, diff_step=_STEP)
     return dict(zip(names, map(float, np.exp(solution.x)), strict=True))
 
 

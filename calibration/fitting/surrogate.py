@@ -70,8 +70,7 @@ class Surrogate:
                 own = {n: shares[n] for n in self.names if n in shares}
                 self._offsets[i, j] = ratio * (1 - sum(own.values()))
                 self._slopes[i, j] = [
-                    ratio * own[name] / values[name] if name in own else 0.0
-                    for name in self.names
+                    ratio * own[name] / values[name] if name in own else 0.0 for name in self.names
                 ]
         self._weights = _weights(rows)
 
@@ -107,10 +106,7 @@ class Surrogate:
 
         found = least_squares(residuals, prior, jacobian, x_scale=spread, ftol=1e-6)
         values[is_free] = np.exp(found.x)
-        return {
-            name: float(f"{value:.4g}")
-            for name, value in zip(self.names, values, strict=True)
-        }
+        return {name: float(f"{value:.4g}") for name, value in zip(self.names, values, strict=True)}
 
     def folds(self, off: Sequence[str] = ()) -> dict[str, dict[str, float]]:
         """Values fitted without each source, by source."""

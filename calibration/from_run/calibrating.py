@@ -12,21 +12,14 @@ from rehearsal.calibration.from_run.causes import likely_causes
 from rehearsal.calibration.from_run.memory import fit_memory
 from rehearsal.calibration.from_run.next_run import next_run, scaled_up
 from rehearsal.calibration.from_run.posterior import Run, measured_run, update
-from rehearsal.calibration.from_run.profile_text import (
-    profile_name,
-    profile_text,
-    with_links,
-)
+from rehearsal.calibration.from_run.profile_text import profile_name, profile_text, with_links
 from rehearsal.calibration.from_run.reading import Given, read_measurement
 from rehearsal.calibration.from_run.result import CalibratedStep, Calibration
 from rehearsal.calibration.nccl_tests import links
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.calibrated import runs_on, site_variances
-from rehearsal.simulator.prediction.intervals.probing import (
-    effects,
-    link_parameters,
-)
+from rehearsal.simulator.prediction.intervals.probing import effects, link_parameters
 from rehearsal.topologies.calibrated_runs import CalibratedRuns
 from rehearsal.topologies.layers import Values, default_values
 from rehearsal.topologies.profile_file import load_profile
@@ -37,9 +30,7 @@ _REQUEST = "the request"
 
 
 def calibrate(
-    runs: Iterable[tuple[Plan | str | os.PathLike[str], Given]],
-    *,
-    target: Plan | None = None,
+    runs: Iterable[tuple[Plan | str | os.PathLike[str], Given]], *, target: Plan | None = None
 ) -> Calibration:
     """Fit the software and site parameters of a profile to measured runs.
 
@@ -76,9 +67,7 @@ def calibrate(
     return _fitted([*kept, *new], target, notes)
 
 
-def refit_with_links(
-    profile: Path, logs: Sequence[Path], changes: Sequence[str]
-) -> Calibration:
+def refit_with_links(profile: Path, logs: Sequence[Path], changes: Sequence[str]) -> Calibration:
     """Fit a calibrated profile's links to nccl-tests logs, and then its runs again.
 
     Otherwise a slow network would count twice: in the links and in the parameters.

@@ -15,33 +15,21 @@ from math import inf, prod
 from statistics import median
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.from_run.measurement import (
-    Measurement,
-    Stated,
-    UnusableError,
-)
+from rehearsal.calibration.from_run.measurement import Measurement, Stated, UnusableError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.topologies.units import Bytes, Ratio, Seconds, parse_quantity
 
 _NUMBER = r"\d+(?:\.\d+)?(?:[eE][+-]?\d+)?"
 _COLOUR = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-_MEGATRON = re.compile(
-    rf"iteration +(\d+)/.*?elapsed time per iteration \((ms|s)\): *({_NUMBER})"
-)
+_MEGATRON = re.compile(rf"iteration +(\d+)/.*?elapsed time per iteration \((ms|s)\): *({_NUMBER})")
 _MEGATRON_BATCH = re.compile(r"global batch size: *(\d+)")
 _MEGATRON_MEMORY = re.compile(rf"memory \(MB\).*max reserved: *({_NUMBER})")
 _TITAN = re.compile(r"(?<!validate )step: *(\d+) .*?\b[tw]ps: *(\d[\d,]*)")
 _TITAN_MEMORY = re.compile(rf"memory: *({_NUMBER})GiB")
-_TITAN_MESH = re.compile(
-    r"device mesh with (?:parallelism: (.*)|\[.*\], (\[[\d, ]+\]))"
-)
-_BAR = re.compile(
-    rf"\| *(\d+)/(\d+) \[(\d+(?::\d\d)+)<[^,]*, *({_NUMBER})(s/it|it/s)",
-)
+_TITAN_MESH = re.compile(r"device mesh with (?:parallelism: (.*)|\[.*\], (\[[\d, ]+\]))")
+_BAR = re.compile(rf"\| *(\d+)/(\d+) \[(\d+(?::\d\d)+)<[^,]*, *({_NUMBER})(s/it|it/s)")
 _OTHER_BAR = re.compile(r"(?i)loading|fetching|tokeniz|generating|writing|map\b")
-_TRAINER = re.compile(
-    rf"'(train_runtime|train_steps_per_second|eval_runtime)': '?({_NUMBER})"
-)
+_TRAINER = re.compile(rf"'(train_runtime|train_steps_per_second|eval_runtime)': '?({_NUMBER})")
 _PAUSE = re.compile(
     r"(?i)saving (?:\S+ ){0,3}checkpoint|validation loss|validate step"
     r"|running evaluation|'eval_runtime'"
@@ -137,9 +125,7 @@ class _Log:
             if found := pattern.search(line):
                 self.settings[key] = Stated(_whole(found[found.lastindex or 1]), number)
 
-    def _add(
-        self, library: str, step: int, time: Seconds, batch: Stated | None = None
-    ) -> None:
+    def _add(self, library: str, step: int, time: Seconds, batch: Stated | None = None) -> None:
         if step not in self.intervals and 0 < time < inf:
             self.intervals[step] = _Interval(time, self.is_paused, batch)
             self.library, self.is_paused = library, False
@@ -199,8 +185,7 @@ def read_trainer_state(state: Mapping[str, Any]) -> Measurement:
     saves = state.get("save_steps") or inf
     intervals = [
         _Interval(
-            (after["train_runtime"] - before["train_runtime"])
-            / (after["step"] - before["step"]),
+            (after["train_runtime"] - before["train_runtime"]) / (after["step"] - before["step"]),
             any(before["step"] <= step < after["step"] for step in evaluated)
             or (after["step"] - 1) // saves > (before["step"] - 1) // saves,
         )

@@ -84,6 +84,4 @@ def _on_nodes(plan: Plan, nodes: int, microbatches: int) -> Changes:
 
 
 def _changed(plan: Plan, changes: Changes) -> Plan:
-    return plan.replace(
-        {**changes, "batch.micro": plan.batch.micro, "parallelism.data": None}
-    )
+    return plan.replace({**changes, "batch.micro": plan.batch.micro, "parallelism.data": None})

@@ -18,12 +18,7 @@ from numpy.typing import NDArray
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.calibrated import settings_of, sizes_of
-from rehearsal.simulator.prediction.intervals.probing import (
-    Timer,
-    effects,
-    profile_at,
-    time_at,
-)
+from rehearsal.simulator.prediction.intervals.probing import Timer, effects, profile_at, time_at
 from rehearsal.topologies.calibrated_runs import CalibratedRun, CalibratedRuns
 from rehearsal.topologies.layers import Values, default_values, parameters
 from rehearsal.topologies.profile import Profile
@@ -140,9 +135,7 @@ def update(runs: Sequence[Run], start: Values) -> Posterior:
     )
 
 
-def with_run(
-    runs: CalibratedRuns, run: Run, own: Mapping[str, Ratio]
-) -> CalibratedRuns:
+def with_run(runs: CalibratedRuns, run: Run, own: Mapping[str, Ratio]) -> CalibratedRuns:
     """The uncertainty after one more run, which does not depend on its step time.
 
     Args:
@@ -160,9 +153,7 @@ def with_run(
     return runs.model_copy(update=changes | {"runs": [*runs.runs, run.record]})
 
 
-def _probe(
-    plans: Sequence[Plan], values: Values, names: Sequence[str]
-) -> tuple[Numbers, Numbers]:
+def _probe(plans: Sequence[Plan], values: Values, names: Sequence[str]) -> tuple[Numbers, Numbers]:
     """Step times, and the matrix of the parameters' effects on them."""
     found = [effects(plan, values, _timer(plan)) for plan in plans]
     slopes = [[own.get(name, 0.0) for name in names] for _, own in found]
@@ -195,9 +186,7 @@ def _linear_update(slopes: Numbers, wanted: Numbers) -> tuple[Numbers, Numbers]:
         weighted = slopes.T / (noise * NOISE**2)
         covariance = np.asarray(np.linalg.inv(np.eye(len(mean)) + weighted @ slopes))
         mean = covariance @ weighted @ wanted
-        squares = (wanted - slopes @ mean) ** 2 + np.diag(
-            slopes @ covariance @ slopes.T
-        )
+        squares = (wanted - slopes @ mean) ** 2 + np.diag(slopes @ covariance @ slopes.T)
         noise = (_FREEDOM + squares / NOISE**2) / (_FREEDOM + 1)
         # A run is odd only beside others; an unusual site must not discredit them all.
         noise /= max(noise.min(), 1.0)

@@ -50,9 +50,7 @@ def profile_text(plan: Plan, found: Posterior, allocator_share: Ratio | None) ->
     record = found.runs.model_dump(exclude_defaults=True)
     record["covariance"] = Matrix(found.runs.covariance, ".4f")
     values = {
-        name: value
-        if parameters()[name].unit == "1"
-        else format_quantity(value, "s", 4)
+        name: value if parameters()[name].unit == "1" else format_quantity(value, "s", 4)
         for name, value in {**found.runs.start, **found.values}.items()
     }
     added = {"parameters": values, "calibration": record}

@@ -71,8 +71,7 @@ class Calibration:
         rows = [("run", "GPUs", "measured", "predicted", "calibrated")]
         for number, run in enumerate(self.runs, start=1):
             measured, before, after = (
-                format_quantity(time, "s")
-                for time in (run.measured_s, run.before_s, run.after_s)
+                format_quantity(time, "s") for time in (run.measured_s, run.before_s, run.after_s)
             )
             rows.append((str(number), str(run.gpus), measured, before, after))
         origins = ("source", *(run.origin for run in self.runs))
@@ -123,6 +122,5 @@ class Calibration:
         changes, width = self.next_run
         flags = " ".join(f"--set {key}={value}" for key, value in changes.items())
         yield (
-            f"Most useful next run: {flags}. It narrows the interval on {job} by"
-            f" {1 - width:.0%}."
+            f"Most useful next run: {flags}. It narrows the interval on {job} by {1 - width:.0%}."
         )

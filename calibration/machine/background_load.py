@@ -34,9 +34,7 @@ def under_load(others: Count, grid: str) -> Iterator[None]:
     with deaf_children():
         begun = context.Semaphore(0)  # whose tracker is a process too
     processes = [
-        context.Process(
-            target=run_as_child, args=(__name__, "_work", grid, begun), daemon=True
-        )
+        context.Process(target=run_as_child, args=(__name__, "_work", grid, begun), daemon=True)
         for _ in range(int(others))
     ]
     try:

@@ -18,12 +18,7 @@ from rehearsal.calibration.machine.link_fitting import (
     device_links,
     fitted_tables,
 )
-from rehearsal.calibration.machine.links import (
-    TIMEOUT,
-    Exchanges,
-    exchanged,
-    groups_of,
-)
+from rehearsal.calibration.machine.links import TIMEOUT, Exchanges, exchanged, groups_of
 from rehearsal.calibration.machine.overheads import Constants, overheads
 from rehearsal.calibration.machine.profile_file import Machine, profile_text
 from rehearsal.calibration.machine.shapes import GRIDS
@@ -145,12 +140,7 @@ class _Calibration:
         self._links: Table = {}
 
     def complete(
-        self,
-        formats: Sequence[str],
-        grid: str,
-        budget: Seconds,
-        processes: Count,
-        cluster: Table,
+        self, formats: Sequence[str], grid: str, budget: Seconds, processes: Count, cluster: Table
     ) -> None:
         """Measure kernels, fit the links, and write the profile."""
         deadline, device = time.monotonic() + budget, self._machine.device
@@ -170,9 +160,7 @@ class _Calibration:
                 overhead = device_of(device).memory_overhead()
                 self._machine = self._machine._replace(overhead=overhead)
             for _, rows in groupby(self._machine.rows, lambda row: row.nodes):
-                self._links |= fitted_tables(
-                    list(rows), cluster, self._text(), self._say
-                )
+                self._links |= fitted_tables(list(rows), cluster, self._text(), self._say)
             is_in_time = time.monotonic() < deadline
             if is_in_time and processes == 1 and grid != "toy":
                 self._measure_overheads()
@@ -180,9 +168,7 @@ class _Calibration:
             if self._begun():
                 place = self._draft.place(is_whole=False)
                 self._draft.finish(self._text(), is_whole=False)
-                self._say(
-                    f"interrupted; completed measurements were written to {place}"
-                )
+                self._say(f"interrupted; completed measurements were written to {place}")
             raise
         is_swept = all(sweep.is_complete for sweep in self._sweeps.values())
         text = self._text(is_complete=is_swept and self._machine.is_complete)
@@ -204,9 +190,7 @@ class _Calibration:
     def _begun(self) -> dict[str, Sweep]:
         return {name: sweep for name, sweep in self._sweeps.items() if sweep.measured}
 
-    def _text(
-        self, *, is_complete: bool = False, measured: Constants | None = None
-    ) -> str:
+    def _text(self, *, is_complete: bool = False, measured: Constants | None = None) -> str:
         machine = self._machine._replace(sweeps=self._begun(), links=self._links)
         if measured is not None:
             machine = machine._replace(measured=measured)

@@ -106,9 +106,7 @@ def _own_time() -> Seconds:
     return statistics.median(readings)
 
 
-def _on_gpu(
-    device: str, function: Function, _: list[object]
-) -> tuple[Seconds, Seconds]:
+def _on_gpu(device: str, function: Function, _: list[object]) -> tuple[Seconds, Seconds]:
     """Time of a call on the GPU with a cold cache, and that of issuing it."""
     once = _in_a_row(device, function, 1)[0]
     calls = min(_MOST_CALLS, max(1, round(_LONG / once)))

@@ -57,9 +57,7 @@ def _copy(source: Tensor, target: Tensor) -> Callable[[], object]:
 
 
 def _pairs(device: str, size: int) -> dict[str, tuple[Tensor, Tensor]]:
-    on_device, second = (
-        torch.zeros(size, dtype=torch.int8, device=device) for _ in "ab"
-    )
+    on_device, second = (torch.zeros(size, dtype=torch.int8, device=device) for _ in "ab")
     if device == "cpu":
         return {"on the device": (on_device, second)}
     pinned = torch.zeros(size, dtype=torch.int8, pin_memory=True)

@@ -32,16 +32,10 @@ _CPU_LINKS = (
 )
 _DIGITS = 4
 _POOR: Ratio = 0.25
-_BOUNDS = {
-    "efficiency": ["0.001", "1"],
-    "start": ["1 us", "5 ms"],
-    "hop": ["1 us", "5 ms"],
-}
+_BOUNDS = {"efficiency": ["0.001", "1"], "start": ["1 us", "5 ms"], "hop": ["1 us", "5 ms"]}
 
 
-def assumed_cluster(
-    gpu: str | None, groups: Sequence[Group], changes: Sequence[str] = ()
-) -> Table:
+def assumed_cluster(gpu: str | None, groups: Sequence[Group], changes: Sequence[str] = ()) -> Table:
     """Table `cluster` with the links that the measured ranks are assumed to have.
 
     Args:
@@ -108,9 +102,7 @@ def fitted_tables(rows: Sequence[Row], cluster: Table, text: str, say: Say) -> T
     say(f"{link} fit: median error {np.median(off):.1%}, worst {off.max():.1%}")
     if np.median(off) > _POOR:
         key = "network.link" if nodes > 1 else "fabric"
-        say(
-            f"warning: if the link is not {link}, name it with --set cluster.{key}=NAME"
-        )
+        say(f"warning: if the link is not {link}, name it with --set cluster.{key}=NAME")
     return link_tables(fits)
 
 
@@ -139,9 +131,7 @@ def fitted(rows: Sequence[Row]) -> dict[str, str]:
 
 def _latency(rows: Sequence[Row]) -> Seconds:
     """Time of the smallest send."""
-    return min(
-        (row for row in rows if row.pattern == "send"), key=lambda r: r.size
-    ).time
+    return min((row for row in rows if row.pattern == "send"), key=lambda r: r.size).time
 
 
 def _plan(pattern: str, size: int, cluster: Mapping[str, Any]) -> CollectivePlan:

@@ -83,8 +83,7 @@ def groups_of(device: str, world: LaunchedWorld | None) -> list[Group]:
     counts = {nodes.count(node) for node in nodes}
     if len(counts) > 1:
         raise UnrunnableError(
-            f"the nodes have {min(counts)} to {max(counts)} ranks; start the same"
-            " number on each"
+            f"the nodes have {min(counts)} to {max(counts)} ranks; start the same number on each"
         )
     first = [rank for rank, node in enumerate(nodes) if node == nodes[0]]
     within = [Group(first, 1)] if len(first) > 1 else []
@@ -141,9 +140,7 @@ def measure(
     return Exchanges(rows, hardware.memory_overhead())
 
 
-def _timed(
-    call: Callable[[], object], hardware: Device, group: dist.ProcessGroup
-) -> Seconds:
+def _timed(call: Callable[[], object], hardware: Device, group: dist.ProcessGroup) -> Seconds:
     """Median time of a call that all ranks begin together [s]."""
     calls = _BACK_TO_BACK if hardware.is_asynchronous else 1
     times = []
@@ -153,9 +150,7 @@ def _timed(
     return statistics.median(times[_WARM_UP:])
 
 
-def _call(
-    pattern: str, shard: torch.Tensor, group: dist.ProcessGroup
-) -> Callable[[], object]:
+def _call(pattern: str, shard: torch.Tensor, group: dist.ProcessGroup) -> Callable[[], object]:
     """One exchange of a message that has one `shard` per rank."""
     full, last = shard.repeat(group.size()), group.size() - 1
     # Torch is renaming these two.

@@ -52,9 +52,7 @@ class Job(NamedTuple):
     is_gradient: bool
 
 
-def timed(
-    jobs: Sequence[Job], clock: Clock, known: KernelTable | None
-) -> Iterator[Measured]:
+def timed(jobs: Sequence[Job], clock: Clock, known: KernelTable | None) -> Iterator[Measured]:
     """Measured times of calls, timed in turn.
 
     Args:
@@ -84,9 +82,7 @@ def passes(replay: Replay, element: float) -> Iterator[Job]:
         element: bytes of a number [B].
     """
     share = Share(replay.samples, element=element)
-    if isinstance(
-        replay.operator, Linear
-    ):  # its module multiplies by one joined matrix
+    if isinstance(replay.operator, Linear):  # its module multiplies by one joined matrix
         replay = replay._replace(operator=replace(replay.operator, is_apart=False))
     if works := replay.operator.forward(share):
         yield Job(works, replay.forward, is_gradient=False)
@@ -98,9 +94,7 @@ def passes(replay: Replay, element: float) -> Iterator[Job]:
             yield Job(works, call, is_gradient=True)
 
 
-def _backward(
-    replay: Replay, share: Share
-) -> Iterator[tuple[tuple[Work, ...], list[Tensor]]]:
+def _backward(replay: Replay, share: Share) -> Iterator[tuple[tuple[Work, ...], list[Tensor]]]:
     """Kernels of the backward pass, and whose gradients they compute."""
     operator = replay.operator
     inputs, weights = operator.backward_input(share), operator.backward_weight(share)

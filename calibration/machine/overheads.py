@@ -149,10 +149,7 @@ def _contention(plan: Plan, member: Member) -> dict[str, float]:
     crowding = statistics.median(both / alone for alone, both, _, _ in rounds)
     exposed = statistics.median((all_ - both) / m for _, both, all_, m in rounds)
     exposed = min(max(exposed, 0.0), _MOST_EXPOSED)
-    return {
-        "crowding": max(crowding, 1.0),
-        "overlap_slowdown": exposed / (1.0 - exposed),
-    }
+    return {"crowding": max(crowding, 1.0), "overlap_slowdown": exposed / (1.0 - exposed)}
 
 
 def _until_all_end(call: Callable[[], object]) -> Seconds:

@@ -67,19 +67,10 @@ def profile_text(machine: Machine) -> str:
         },
         "conditions": machine.conditions,
         **({"links": machine.links} if machine.links else {}),
-        **(
-            {"exchanges": [_exchange(row) for row in machine.rows]}
-            if machine.rows
-            else {}
-        ),
-        "kernels": {
-            name: _kernels(table, machine.sweeps[name])
-            for name, table in tables.items()
-        },
+        **({"exchanges": [_exchange(row) for row in machine.rows]} if machine.rows else {}),
+        "kernels": {name: _kernels(table, machine.sweeps[name]) for name, table in tables.items()},
     }
-    heading = (
-        "Written by `simulate calibrate`. Set cluster.device to this file to use it."
-    )
+    heading = "Written by `simulate calibrate`. Set cluster.device to this file to use it."
     return to_toml(content, [heading])
 
 
@@ -140,9 +131,7 @@ def _hosts(machine: Machine) -> tuple[float, float]:
         return 0.0, 0.0
     measured = [point for sweep in machine.sweeps.values() for point in sweep.measured]
     forward = [point.host for point in measured if point.function.endswith("forward")]
-    others = [
-        point.host for point in measured if not point.function.endswith("forward")
-    ]
+    others = [point.host for point in measured if not point.function.endswith("forward")]
     return statistics.median(forward), statistics.median(others)
 
 

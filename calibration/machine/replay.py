@@ -47,9 +47,7 @@ class Replay(NamedTuple):
         return list(self.module.parameters()) if is_module else []
 
 
-def replays(
-    model: Model, samples: int, *, dtype: torch.dtype, device: str
-) -> Iterator[Replay]:
+def replays(model: Model, samples: int, *, dtype: torch.dtype, device: str) -> Iterator[Replay]:
     """Every operator of a network, equal layers once, and the loss."""
     network = build(model, dtype=dtype, device=device, dropout=DROPOUT)
     recorded: list[Replay] = []

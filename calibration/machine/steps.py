@@ -77,9 +77,7 @@ def one_step(plan: Plan, device: str, mode: Mode = "eager") -> Callable[[], None
     return device_of(device).captured(step)
 
 
-def measured_step(
-    plan: Plan, device: str, *, mode: Mode = "eager", steps: int = 9
-) -> Step:
+def measured_step(plan: Plan, device: str, *, mode: Mode = "eager", steps: int = 9) -> Step:
     """Time of steps, once they are warm.
 
     Args:
@@ -112,6 +110,4 @@ def measured_step(
 def in_format(inputs: Any, dtype: torch.dtype) -> tuple[Any, ...]:
     """Inputs of a network in a number format; whole numbers stay what they are."""
     values = inputs if isinstance(inputs, tuple) else (inputs,)
-    return tuple(
-        value.to(dtype) if value.is_floating_point() else value for value in values
-    )
+    return tuple(value.to(dtype) if value.is_floating_point() else value for value in values)

@@ -60,9 +60,7 @@ class Row(NamedTuple):
         return self.general / self.step.time - 1, self.own / self.step.time - 1
 
 
-def plan_of(
-    model: Mapping[str, Any], samples: int, profile: Path, **training: Any
-) -> Plan:
+def plan_of(model: Mapping[str, Any], samples: int, profile: Path, **training: Any) -> Plan:
     """Plan of one device, that of a profile."""
     return Plan.from_mapping(
         {
@@ -77,9 +75,7 @@ def plan_of(
 class Study:
     """A study under way: operators and steps are timed in turn, under one load."""
 
-    def __init__(
-        self, profile: Path, *, device: str = "cpu", say: Say = to_stderr
-    ) -> None:
+    def __init__(self, profile: Path, *, device: str = "cpu", say: Say = to_stderr) -> None:
         self.profile, self.device = profile, device
         self.sweep = Sweep(clock=Clock(device), say=say)
 

@@ -126,9 +126,7 @@ class Sweep:
             inputs = torch.randn(shape, **self.place._asdict())
             yield self._replay(operator, inputs.requires_grad_(), samples)
 
-    def _replay(
-        self, operator: Linear | Convolution, inputs: torch.Tensor, samples: int
-    ) -> Replay:
+    def _replay(self, operator: Linear | Convolution, inputs: torch.Tensor, samples: int) -> Replay:
         module = module_of(operator, Recipe(self.place, 0.0))
         for parameter in module.parameters():
             torch.nn.init.normal_(parameter, std=0.02)
@@ -145,9 +143,7 @@ class Sweep:
                 for inner, count in (*rows.items(), (operator.hidden, samples)):
                     inputs = torch.randn(count, inner, **self.place._asdict())
                     product = Linear("product", 1, inner, gates)
-                    products.append(
-                        self._replay(product, inputs.requires_grad_(), count)
-                    )
+                    products.append(self._replay(product, inputs.requires_grad_(), count))
         return products
 
     def table(self) -> KernelTable:
@@ -181,10 +177,7 @@ def merged(points: list[Point]) -> tuple[Point, ...]:
         equal.setdefault(point.dims, []).append(point)
     return tuple(
         same[0].__class__(
-            dims,
-            same[0].flop,
-            same[0].size,
-            statistics.median(point.time for point in same),
+            dims, same[0].flop, same[0].size, statistics.median(point.time for point in same)
         )
         for dims, same in sorted(equal.items())
     )

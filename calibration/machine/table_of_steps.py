@@ -22,10 +22,7 @@ from rehearsal.simulator.prediction.step.job import prepare
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Seconds, format_quantity
 
-MODES: Mapping[str, tuple[Mode, ...]] = {
-    "cuda": ("eager", "graph", "compiled"),
-    "cpu": ("eager",),
-}
+MODES: Mapping[str, tuple[Mode, ...]] = {"cuda": ("eager", "graph", "compiled"), "cpu": ("eager",)}
 _DIGITS = 4
 
 
@@ -49,8 +46,7 @@ def steps_table(
         for model, samples in _by_turns(study):
             if time.monotonic() > end:
                 skipped.append(
-                    f"steps: {mode} {named(model)} x {samples}: skipped, time budget"
-                    " used up"
+                    f"steps: {mode} {named(model)} x {samples}: skipped, time budget used up"
                 )
                 continue
             plan = plan_of(model, samples, profile, precision=precision)
@@ -90,18 +86,14 @@ def _row(plan: Plan, name: str, device: str, mode: Mode) -> dict[str, Any]:
         row["error"] = round(predicted.step_time_s / step.time - 1, _DIGITS)
     if not math.isnan(step.peak):
         row["peak"] = format_quantity(step.peak, "B", _DIGITS)
-        row["predicted_peak"] = format_quantity(
-            predicted.memory_peak_bytes, "B", _DIGITS
-        )
+        row["predicted_peak"] = format_quantity(predicted.memory_peak_bytes, "B", _DIGITS)
         row["peak_error"] = round(predicted.memory_peak_bytes / step.peak - 1, _DIGITS)
     return row
 
 
 def _without_host(profile: Profile) -> Profile:
     """Profile of a replayed graph, which no host issues."""
-    return replace(
-        profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0
-    )
+    return replace(profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0)
 
 
 def summaries(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -116,9 +108,7 @@ def summaries(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
             {
                 "of": f"{mode} {'peak memory' if key == 'peak_error' else 'steps'}",
                 "rows": len(compared),
-                "median_error": round(
-                    statistics.median(abs(r[key]) for r in compared), 4
-                ),
+                "median_error": round(statistics.median(abs(r[key]) for r in compared), 4),
                 "worst_error": worst[key],
                 "worst": f"{worst['model']} x {worst['samples']}",
             }

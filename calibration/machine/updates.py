@@ -20,9 +20,7 @@ from rehearsal.simulator.lowering.formats import optimizer_traffic
 OPTIMIZERS = ("sgd", "momentum", "adam")
 
 
-def updates(
-    model: Model, number_format: str, dtype: torch.dtype, device: str
-) -> Iterator[Job]:
+def updates(model: Model, number_format: str, dtype: torch.dtype, device: str) -> Iterator[Job]:
     """One update of a network by every optimizer."""
     network = build(model, dtype=dtype, device=device)
     parameters = list(network.parameters())
@@ -36,9 +34,7 @@ def updates(
         yield Job((work,), call, is_gradient=False)
 
 
-def _update(
-    optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], device: str
-) -> None:
+def _update(optimizer: torch.optim.Optimizer, parameters: list[nn.Parameter], device: str) -> None:
     """The end of a run's step; on a GPU without the norm, for which the host waits."""
     if not device_of(device).is_asynchronous:
         gradients = [each.grad for each in parameters if each.grad is not None]

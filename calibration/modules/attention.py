@@ -32,9 +32,7 @@ def rotated(heads: Tensor, positions: Tensor) -> Tensor:
     cosine = angles.cos()[:, None, :].to(heads.dtype)
     sine = angles.sin()[:, None, :].to(heads.dtype)
     first, second = heads[..., :half], heads[..., half : 2 * half]
-    return torch.cat(
-        (first * cosine - second * sine, second * cosine + first * sine), dim=-1
-    )
+    return torch.cat((first * cosine - second * sine, second * cosine + first * sine), dim=-1)
 
 
 class HeadLayout(nn.Module):
@@ -71,15 +69,9 @@ class LatentLayout(nn.Module):
         self.positions: Tensor | None = None
 
     @override
-    def forward(
-        self, queries: Tensor, keys_values: Tensor, down: Tensor
-    ) -> HeadTensors:
+    def forward(self, queries: Tensor, keys_values: Tensor, down: Tensor) -> HeadTensors:
         """Q, k and v of the heads that the columns hold."""
-        plain, rotary, value = (
-            self.function.plain,
-            self.function.rotary,
-            self.function.value,
-        )
+        plain, rotary, value = (self.function.plain, self.function.rotary, self.function.value)
         places = places_of(queries, self.positions)
         heads = torch.unflatten(queries, -1, (-1, plain + rotary))
         both = torch.unflatten(keys_values, -1, (-1, plain + value))

@@ -12,12 +12,7 @@ from torch.nn import functional
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Embedding, EmbeddingBag
 from rehearsal.models.recommendation import dense_features
-from rehearsal.models.samples import (
-    first_operator,
-    loss_kind,
-    rows_and_classes,
-    sample_shape,
-)
+from rehearsal.models.samples import first_operator, loss_kind, rows_and_classes, sample_shape
 
 Batch = tuple[Any, Any]
 """Inputs and targets: tensors, or tuples of them."""
@@ -111,9 +106,7 @@ def _cross_entropy(outputs: Any, targets: Any) -> Tensor:
 
 
 def _binary_cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
-    return functional.binary_cross_entropy_with_logits(
-        outputs.flatten(1).float(), targets
-    )
+    return functional.binary_cross_entropy_with_logits(outputs.flatten(1).float(), targets)
 
 
 def _distance(outputs: Tensor, targets: Tensor) -> Tensor:

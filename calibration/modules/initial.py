@@ -132,9 +132,7 @@ def allocate(sources: Iterable[Source], device: torch.device | str) -> None:
 
 @torch.no_grad()
 def fill(
-    sources: Iterable[Source],
-    seed: int,
-    progress: Callable[[str], None] = lambda _: None,
+    sources: Iterable[Source], seed: int, progress: Callable[[str], None] = lambda _: None
 ) -> None:
     """Write the initial values into allocated parameters.
 
@@ -214,26 +212,20 @@ def _overlaps(
         return
     sides = list(zip(window.shape, window.offset, size, tile, strict=True))
     touched = (
-        range(begin // edge, math.ceil((begin + length) / edge))
-        for _, begin, length, edge in sides
+        range(begin // edge, math.ceil((begin + length) / edge)) for _, begin, length, edge in sides
     )
     for indices in product(*touched):
         number, in_tile, in_shard = 0, [], []
         for index, (full, begin, length, edge) in zip(indices, sides, strict=True):
             number = number * math.ceil(full / edge) + index
-            low, high = (
-                max(begin, index * edge),
-                min(begin + length, (index + 1) * edge),
-            )
+            low, high = (max(begin, index * edge), min(begin + length, (index + 1) * edge))
             in_tile.append(slice(low - index * edge, high - index * edge))
             in_shard.append(slice(low - begin, high - begin))
         yield number, tuple(in_tile), tuple(in_shard)
 
 
 def _is_adapter_output(module: nn.Module) -> bool:
-    return (
-        isinstance(module, Matrix | Experts) and adapter_role(module.operator) == "up"
-    )
+    return isinstance(module, Matrix | Experts) and adapter_role(module.operator) == "up"
 
 
 def _is_tied(module: nn.Module) -> bool:

@@ -68,9 +68,7 @@ class LayerModule(nn.Module):
             elif role == "up":
                 base, later = self.steps[-1], layer.operators[index:]
                 columns = columns_of(operator, base.operator, later, model)
-                base.adapters.append(
-                    Adapter(down, self._add(operator, recipe), columns)
-                )
+                base.adapters.append(Adapter(down, self._add(operator, recipe), columns))
             elif not role and not _is_loss(operator):
                 name = self._add(operator, recipe)
                 reads = layer.reads.get(operator.name, (PREVIOUS,))

@@ -102,9 +102,7 @@ class Pooled(nn.Module):
         window = (function.kernel, function.stride, function.padding)
         match function.kind:
             case "max":
-                return functional.max_pool2d(
-                    maps, *window, ceil_mode=function.is_ceiled
-                )
+                return functional.max_pool2d(maps, *window, ceil_mode=function.is_ceiled)
             case "average":
                 return functional.avg_pool2d(maps, *window)
             case "l2":
@@ -149,18 +147,14 @@ class Contrasted(nn.Module):
 
     def smoothed(self, values: Tensor) -> Tensor:
         """Mean of one map over each place's neighbourhood."""
-        return functional.avg_pool2d(
-            values, self.side, 1, self.side // 2, count_include_pad=False
-        )
+        return functional.avg_pool2d(values, self.side, 1, self.side // 2, count_include_pad=False)
 
 
 class Recurrent(nn.LSTM):
     """A layer of long short-term memory over all steps."""
 
     def __init__(self, operator: Lstm, place: TensorOptions) -> None:
-        super().__init__(
-            operator.inner, operator.hidden, batch_first=True, **place._asdict()
-        )
+        super().__init__(operator.inner, operator.hidden, batch_first=True, **place._asdict())
         self.operator = operator
 
     @override

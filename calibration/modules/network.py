@@ -32,9 +32,7 @@ class Network(nn.Module):
     def __init__(self, model: Model, recipe: Recipe) -> None:
         super().__init__()
         self.model = model
-        self.layers = nn.ModuleList(
-            LayerModule(layer, recipe, model) for layer in model.layers
-        )
+        self.layers = nn.ModuleList(LayerModule(layer, recipe, model) for layer in model.layers)
         tie(list(self.layers))
 
     @override
@@ -85,9 +83,7 @@ def _in_order(tensor: Tensor) -> Tensor:
     return ordered
 
 
-def run(
-    layers: Sequence[nn.Module], inputs: tuple[Tensor, ...]
-) -> Tensor | tuple[Tensor, ...]:
+def run(layers: Sequence[nn.Module], inputs: tuple[Tensor, ...]) -> Tensor | tuple[Tensor, ...]:
     """Output of the last of `layers`, each reading the one before."""
     values: Tensor | tuple[Tensor, ...] = inputs
     for layer in layers:
@@ -125,9 +121,7 @@ def build(
     return network
 
 
-def materialise(
-    network: Network | Part, device: torch.device | str, seed: int = 0
-) -> None:
+def materialise(network: Network | Part, device: torch.device | str, seed: int = 0) -> None:
     """Give the parameters of a network on `meta`, or of a part of one, their numbers.
 
     A part gets those that the whole network has for the same seed.

@@ -86,9 +86,7 @@ class ModuleProblem:
 
     def _loss_of(self, samples: torch.Tensor) -> torch.Tensor:
         """Mean loss over some samples."""
-        return self._mean_loss(
-            self._module(self._inputs[samples]), self._targets[samples]
-        )
+        return self._mean_loss(self._module(self._inputs[samples]), self._targets[samples])
 
 
 @contextmanager

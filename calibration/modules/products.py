@@ -23,9 +23,7 @@ class Matrix(nn.Linear):
     """A weight matrix; one that sees a single row a sample flattens its input."""
 
     def __init__(self, operator: Linear, place: TensorOptions) -> None:
-        super().__init__(
-            operator.inner, operator.columns, bias=operator.bias, **place._asdict()
-        )
+        super().__init__(operator.inner, operator.columns, bias=operator.bias, **place._asdict())
         self.operator = operator
 
     @override
@@ -79,9 +77,7 @@ class Bag(nn.EmbeddingBag):
     """A table of which a sample reads a few rows and adds them up."""
 
     def __init__(self, operator: EmbeddingBag, place: TensorOptions) -> None:
-        super().__init__(
-            operator.entries, operator.width, mode="sum", **place._asdict()
-        )
+        super().__init__(operator.entries, operator.width, mode="sum", **place._asdict())
         self.operator = operator
 
 
@@ -108,9 +104,7 @@ class Context(nn.Module):
         self.operator = operator
 
     @override
-    def forward(
-        self, probabilities: Tensor, heads: tuple[Tensor, Tensor, Tensor]
-    ) -> Tensor:
+    def forward(self, probabilities: Tensor, heads: tuple[Tensor, Tensor, Tensor]) -> Tensor:
         """Context, samples x heads x queries x width."""
         return torch.matmul(probabilities, heads[2])
 

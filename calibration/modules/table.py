@@ -45,9 +45,7 @@ _OPERATORS: Mapping[type, Maker] = {
     operators.EmbeddingBag: lambda record, recipe: products.Bag(record, recipe.place),
     operators.BatchedProduct: lambda record, _: _PRODUCTS[record.name](record),
     operators.Convolution: lambda record, recipe: maps.Filters(record, recipe.place),
-    operators.LocallyConnected: lambda record, recipe: maps.LocalFilters(
-        record, recipe.place
-    ),
+    operators.LocallyConnected: lambda record, recipe: maps.LocalFilters(record, recipe.place),
     operators.Lstm: lambda record, recipe: maps.Recurrent(record, recipe.place),
     mixture.ExpertLinear: lambda record, recipe: products.Experts(record, recipe.place),
     mixture.TokenExchange: lambda record, _: _EXCHANGES[record.direction](record),
@@ -68,12 +66,8 @@ _EXCHANGES: Mapping[str, Callable[..., nn.Module]] = {
 _FUNCTIONS: Mapping[type, Maker] = {
     functions.Activation: lambda record, _: pointwise.Activate(record),
     functions.Gate: lambda record, _: pointwise.Gated(record.block),
-    functions.Normalisation: lambda record, recipe: _NORMS[record.kind](
-        record, recipe.place
-    ),
-    functions.Addition: lambda record, recipe: pointwise.Sum(
-        recipe.dropout * record.has_dropout
-    ),
+    functions.Normalisation: lambda record, recipe: _NORMS[record.kind](record, recipe.place),
+    functions.Addition: lambda record, recipe: pointwise.Sum(recipe.dropout * record.has_dropout),
     functions.Dropout: lambda record, recipe: pointwise.Dropped(
         recipe.dropout, of_maps=record.of_maps
     ),
@@ -81,9 +75,7 @@ _FUNCTIONS: Mapping[type, Maker] = {
     functions.Identity: lambda _, __: nn.Identity(),
     functions.Heads: lambda record, _: attention.HeadLayout(record),
     functions.HeadNorm: lambda record, _: attention.HeadNormed(record),
-    functions.HeadGains: lambda record, recipe: attention.HeadGained(
-        record, recipe.place
-    ),
+    functions.HeadGains: lambda record, recipe: attention.HeadGained(record, recipe.place),
     functions.LatentHeads: lambda record, _: attention.LatentLayout(record),
     functions.JoinedHeads: lambda _, __: attention.JoinHeads(),
     functions.Pool: _pool,

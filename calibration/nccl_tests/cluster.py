@@ -41,25 +41,17 @@ def cluster_of(log: Log, changes: Sequence[str], source: str) -> dict[str, Any]:
             problem = f"the log's GPU, {log.device!r}, is not in the device catalogue"
             remedy = _DEVICE
             if not log.device:
-                problem = (
-                    "the log has no header with the GPU name and the number of ranks"
-                )
+                problem = "the log has no header with the GPU name and the number of ranks"
                 remedy = f"{_RANKS} --set cluster.device=NAME"
             faults.append(Fault("cluster.device", problem, remedy))
-    if (
-        not faults
-        and not log.ranks
-        and not {"nodes", "devices_per_node"} <= table.keys()
-    ):
+    if not faults and not log.ranks and not {"nodes", "devices_per_node"} <= table.keys():
         problem = "the log does not state the number of ranks"
         faults.append(Fault("cluster.nodes", problem, _RANKS))
     if faults:
         raise PlanError(faults, source)
     per_node = table.get("devices_per_node")
     usual = log.nodes or _parts(log.ranks, PER_NODE)
-    nodes = table.setdefault(
-        "nodes", _parts(log.ranks, per_node) if per_node else usual
-    )
+    nodes = table.setdefault("nodes", _parts(log.ranks, per_node) if per_node else usual)
     table.setdefault("devices_per_node", _parts(log.ranks, nodes))
     if nodes != 1:
         table["network"] = _usual_network(table) | table.get("network", {})
@@ -93,10 +85,7 @@ def _usual_network(table: Mapping[str, Any]) -> dict[str, Any]:
         return {"link": _NETWORK}  # the plan is refused for its device
     per_node = table["devices_per_node"]
     nics = device.adapters_per_device * per_node if isinstance(per_node, int) else 1
-    return {
-        "link": device.network or _NETWORK,
-        "adapters_per_node": max(round(nics), 1),
-    }
+    return {"link": device.network or _NETWORK, "adapters_per_node": max(round(nics), 1)}
 
 
 def known_device(name: str) -> str:
@@ -105,9 +94,7 @@ def known_device(name: str) -> str:
     >>> known_device("NVIDIA H100 80GB HBM3"), known_device("NVIDIA A100 80GB PCIe")
     ('h100-sxm5-80gb', 'a100-pcie-80gb')
     """
-    words = [
-        w for w in re.findall(r"[a-z0-9]+", name.lower()) if not _NOISE.fullmatch(w)
-    ]
+    words = [w for w in re.findall(r"[a-z0-9]+", name.lower()) if not _NOISE.fullmatch(w)]
     # Drivers of some GPUs name memory that the catalogue does not, such as a host's.
     for said in (words, [word for word in words if not word.endswith("gb")]):
         if not said:

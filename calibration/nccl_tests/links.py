@@ -44,10 +44,7 @@ _POOR: Ratio = 0.25
 
 
 def fit_log(
-    paths: Sequence[Path],
-    out: Path,
-    changes: Sequence[str] = (),
-    say: Say = lambda _: None,
+    paths: Sequence[Path], out: Path, changes: Sequence[str] = (), say: Say = lambda _: None
 ) -> tuple[Ratio, Ratio]:
     """Fit links to logs and write the profile.
 
@@ -67,9 +64,7 @@ def fit_log(
     """
     samples = [each for path in paths for each in _read(path, changes, say)]
     if len(samples) < _FEWEST:
-        problem = (
-            f"has {len(samples)} message sizes, but a fit needs at least {_FEWEST}"
-        )
+        problem = f"has {len(samples)} message sizes, but a fit needs at least {_FEWEST}"
         raise PlanError([Fault("file", problem, "", 1, 1)], str(paths[0]))
     base = _base(samples[0].plan)
     profile, unseen = load_profile(base), samples[1::2]
@@ -122,9 +117,7 @@ def _read(path: Path, changes: Sequence[str], say: Say) -> list[Sample]:
     """Rows of a log as plans, on a cluster whose links can be as fast."""
     log = read_log(read_text(path))
     if not log.rows:
-        problem = (
-            "has no nccl-tests result rows (size, count, type, time and bandwidths)"
-        )
+        problem = "has no nccl-tests result rows (size, count, type, time and bandwidths)"
         raise PlanError([Fault("file", problem, "", 1, 1)], str(path))
     cluster = cluster_of(log, changes, str(path))
     samples = _samples(log, cluster)

@@ -105,10 +105,7 @@ def read_log(text: str) -> Log:
     if len(hosts) != ranks:
         nodes = math.ceil(ranks / per_node) if nodes > 1 else 0
     return Log(
-        rows=rows,
-        ranks=ranks,
-        nodes=nodes,
-        device=statistics.mode(devices) if devices else "",
+        rows=rows, ranks=ranks, nodes=nodes, device=statistics.mode(devices) if devices else ""
     )
 
 
@@ -189,7 +186,5 @@ def _likely_ranks(fewest: float, most: float) -> int:
     if most == math.inf:
         return 0
     counts = range(math.ceil(fewest), math.floor(most) + 1)
-    likely = (
-        counts if len(counts) == 1 else counts[-counts.start % PER_NODE :: PER_NODE]
-    )
+    likely = counts if len(counts) == 1 else counts[-counts.start % PER_NODE :: PER_NODE]
     return likely[0] if len(likely) == 1 else 0

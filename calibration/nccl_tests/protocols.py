@@ -19,9 +19,7 @@ from scipy.optimize import least_squares
 
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.link_fits import link_fits
 from rehearsal.topologies.hardware import Link
 from rehearsal.topologies.profile import LinkFit, Profile
@@ -52,9 +50,7 @@ class Sample(NamedTuple):
 
 def errors(samples: Sequence[Sample], profile: Profile) -> Numbers:
     """Predicted ÷ measured time, minus one [1]."""
-    return np.array(
-        [predict_collective(plan, profile).time_s / time - 1 for plan, time in samples]
-    )
+    return np.array([predict_collective(plan, profile).time_s / time - 1 for plan, time in samples])
 
 
 def link_of(plan: CollectivePlan) -> Link:
@@ -125,13 +121,9 @@ class _Problem(NamedTuple):
         every = tuple(dict.fromkeys(name for _, name in TABLE))
         # A single protocol would leave short messages to NCCL's own estimates.
         fits = [
-            replace(fit, algorithms=every, nics=self.nics)
-            for fit in (protocols[0], *protocols)
+            replace(fit, algorithms=every, nics=self.nics) for fit in (protocols[0], *protocols)
         ]
-        names = [
-            self.link.name,
-            *(f"{self.link.name}.{n}" for n in range(len(protocols))),
-        ]
+        names = [self.link.name, *(f"{self.link.name}.{n}" for n in range(len(protocols)))]
         return replace(self.profile, links=others | dict(zip(names, fits, strict=True)))
 
     def algorithm(self, sample: Sample) -> str:
@@ -173,9 +165,7 @@ class _Problem(NamedTuple):
         scale = latency / (guess.start + part.steps * guess.hop)
         return _protocol(guess, (efficiency, scale * guess.start, scale * guess.hop))
 
-    def _solved(
-        self, samples: Sequence[Sample], first: Sequence[LinkFit]
-    ) -> list[LinkFit]:
+    def _solved(self, samples: Sequence[Sample], first: Sequence[LinkFit]) -> list[LinkFit]:
         """Protocols with the least squares of log(predicted ÷ measured)."""
         low, high = (np.log(np.tile(each, len(first))) for each in (_LEAST, _MOST))
         values = np.ravel([(fit.efficiency, fit.start, fit.hop) for fit in first])

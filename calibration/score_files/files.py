@@ -47,10 +47,7 @@ from rehearsal.calibration.score_files.tables import Table, read_table
 from rehearsal.calibration.score_files.values import is_whole, positive
 from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.simulator.planning.text.file_references import (
-    anchored,
-    anchored_overrides,
-)
+from rehearsal.simulator.planning.text.file_references import anchored, anchored_overrides
 from rehearsal.simulator.planning.text.hints import choices
 from rehearsal.simulator.planning.text.positions import KeyPath
 from rehearsal.simulator.planning.text.reading import read_mapping
@@ -138,9 +135,7 @@ def _is_score_file(reading: Reading) -> bool:
     """Report keys that no score file has, and kinds of file that are none."""
     mapping = reading.mapping
     if "plan" not in mapping and {"model", "cluster"} & mapping.keys():
-        remedy = (
-            "run `simulate FILE` to predict it, or put it under [plan] in a score file"
-        )
+        remedy = "run `simulate FILE` to predict it, or put it under [plan] in a score file"
         reading.fault((), "is a plan, not a score file", remedy)
         return False
     reading.check_keys(mapping, _TOP, ())
@@ -148,11 +143,7 @@ def _is_score_file(reading: Reading) -> bool:
         reading.fault(("plan",), "the table is missing", "add [plan.model]")
     if ("table" in mapping) == ("row" in mapping):
         both = "table" in mapping
-        problem = (
-            "has both a CSV `table` and [[row]] entries"
-            if both
-            else "there are no rows"
-        )
+        problem = "has both a CSV `table` and [[row]] entries" if both else "there are no rows"
         remedy = "keep one of the two" if both else "add [[row]], or table = FILE"
         reading.fault(("row",) if both else (), problem, remedy)
         return False
@@ -161,9 +152,7 @@ def _is_score_file(reading: Reading) -> bool:
             if key in mapping:
                 remedy = "fit = true belongs in [[row]]" if "fit" in key else ""
                 reading.fault(
-                    (key,),
-                    "only applies to a CSV `table`, and this file has none",
-                    remedy,
+                    (key,), "only applies to a CSV `table`, and this file has none", remedy
                 )
     return True
 
@@ -185,8 +174,7 @@ def _read(reading: Reading) -> ScoreFile | None:
         title=str(meta.get("title", Path(reading.source).stem)),
         plan=anchored(reading.table(("plan",)), folder),
         rows=tuple(
-            replace(row, overrides=anchored_overrides(row.overrides, folder))
-            for row in rows
+            replace(row, overrides=anchored_overrides(row.overrides, folder)) for row in rows
         ),
         quantity=quantity if quantity in QUANTITIES else "",
         baselines=tuple(_baselines(reading, rows)),
@@ -218,8 +206,7 @@ def _check_references(reading: Reading, rows: list[Row]) -> None:
         named = next((name for name in SPEEDUPS if name in row.measured), None)
         if named and row.relative_to not in known:
             problem = (
-                f"of row {row.id} is relative to {shown(row.relative_to)}, which is"
-                " not a row id"
+                f"of row {row.id} is relative to {shown(row.relative_to)}, which is not a row id"
             )
             remedy = 'add relative_to = "ID" with the id of the baseline row'
             if row.relative_to:

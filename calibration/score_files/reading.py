@@ -66,15 +66,11 @@ class Reading:
         self.fault(path, f"must be a table, got {shown(value)}")
         return {}
 
-    def check_keys(
-        self, table: Iterable[str], known: tuple[str, ...], path: KeyPath
-    ) -> None:
+    def check_keys(self, table: Iterable[str], known: tuple[str, ...], path: KeyPath) -> None:
         """Report the keys of a table at `path` that it cannot have."""
         for key in table:
             if key not in known:
-                self.fault(
-                    (*path, key), f"unknown key {shown(key)}", choices(key, known)
-                )
+                self.fault((*path, key), f"unknown key {shown(key)}", choices(key, known))
 
     def check_plan_key(self, key: str, path: KeyPath) -> None:
         """Report a dotted key that no plan has."""

@@ -21,14 +21,10 @@ def entry_rows(reading: Reading) -> list[Row]:
     """The [[row]] entries of a file, in order."""
     given = reading.mapping["row"]
     if not isinstance(given, list) or not all(isinstance(r, dict) for r in given):
-        reading.fault(
-            ("row",), "must be an array of tables", "start each row with [[row]]"
-        )
+        reading.fault(("row",), "must be an array of tables", "start each row with [[row]]")
         return []
     text = reading.faults.text
-    lines = [
-        text.count("\n", 0, heading.start()) + 1 for heading in _HEADING.finditer(text)
-    ]
+    lines = [text.count("\n", 0, heading.start()) + 1 for heading in _HEADING.finditer(text)]
     if len(lines) != len(given):  # written another way, such as row = [{...}]
         lines = [1] * len(given)
     return [

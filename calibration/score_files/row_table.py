@@ -10,12 +10,7 @@ from typing import Any, NamedTuple
 from rehearsal.calibration.score_files.reading import Reading
 from rehearsal.calibration.score_files.records import OUTCOMES, QUANTITIES, Row
 from rehearsal.calibration.score_files.tables import Table
-from rehearsal.calibration.score_files.values import (
-    is_near_whole,
-    is_number,
-    is_whole,
-    scaled,
-)
+from rehearsal.calibration.score_files.values import is_near_whole, is_number, is_whole, scaled
 from rehearsal.models.whole_numbers import whole
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.hints import choices
@@ -43,9 +38,7 @@ def table_rows(reading: Reading, table: Table) -> list[Row]:
     targets.sort(key=lambda target: target.key != "outcome")
     if not any(target.key.startswith(("measured.", "outcome")) for target in targets):
         remedy = 'add e.g. time_ms = { to = "measured.step_time_s" }'
-        reading.fault(
-            ("columns",), "no column is mapped to a measured quantity", remedy
-        )
+        reading.fault(("columns",), "no column is mapped to a measured quantity", remedy)
     if reading.faults.found:
         return []
     reference = str(reading.mapping.get("relative_to", ""))
@@ -95,9 +88,7 @@ def _targets(reading: Reading, table: Table) -> list[_Target]:
     return targets
 
 
-def _check_column(
-    reading: Reading, column: object, path: KeyPath, table: Table
-) -> None:
+def _check_column(reading: Reading, column: object, path: KeyPath, table: Table) -> None:
     if column not in table.columns:
         remedy = choices(str(column), table.columns)
         problem = f"{Path(table.path).name} has no column {shown(column)}"
@@ -141,9 +132,7 @@ def _fitted(reading: Reading, count: int) -> list[bool]:
     every = reading.mapping.get("fit_every")
     chosen = reading.mapping.get("fit_rows")
     if every is not None and chosen is not None:
-        reading.fault(
-            ("fit_rows",), "cannot be combined with fit_every", "remove one of them"
-        )
+        reading.fault(("fit_rows",), "cannot be combined with fit_every", "remove one of them")
     if every is not None:
         if not is_whole(every) or every < 1:
             problem = f"must be a positive integer, got {shown(every)}"
@@ -153,16 +142,11 @@ def _fitted(reading: Reading, count: int) -> list[bool]:
     if chosen is None:
         return [False] * count
     if not isinstance(chosen, list) or not all(map(is_whole, chosen)):
-        reading.fault(
-            ("fit_rows",), "must be a list of zero-based row indices, such as [0, 3]"
-        )
+        reading.fault(("fit_rows",), "must be a list of zero-based row indices, such as [0, 3]")
         return [False] * count
     for index in chosen:
         if not 0 <= index < count:
-            problem = (
-                f"row {index} does not exist: the table has {count} rows, numbered"
-                " from 0"
-            )
+            problem = f"row {index} does not exist: the table has {count} rows, numbered from 0"
             reading.fault(("fit_rows",), problem)
     return [index in chosen for index in range(count)]
 

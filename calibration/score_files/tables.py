@@ -54,9 +54,7 @@ def read_table(path: Path) -> Table:
     text = re.sub(r"\Asep=.\r?\n", "", text)  # a hint for Excel
     if text.count("\n") > _MOST_LINES:
         raise _error(source, 1, f"has more than {_MOST_LINES:,} lines")
-    reader = csv.reader(
-        io.StringIO(text, newline=""), delimiter=_separator(text), strict=True
-    )
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=_separator(text), strict=True)
     rows: list[tuple[int, list[str]]] = []
     try:
         for cells in reader:
@@ -85,9 +83,7 @@ def _separator(text: str) -> str:
     return max(",;\t", key=heading.count)
 
 
-def _with_points(
-    source: str, rows: list[tuple[int, list[str]]]
-) -> list[tuple[int, list[str]]]:
+def _with_points(source: str, rows: list[tuple[int, list[str]]]) -> list[tuple[int, list[str]]]:
     """Rows with points for the decimal commas of tables without commas between."""
     has_commas = any(_DECIMAL.fullmatch(cell) for _, cells in rows for cell in cells)
     if not has_commas:
@@ -109,9 +105,7 @@ def _number(source: str, line: int, cell: str) -> str:
 
 def _ambiguous(source: str, line: int, cell: str, *meanings: str) -> PlanError:
     problem = f"{cell!r} is ambiguous: it may mean {' or '.join(meanings)}"
-    return _error(
-        source, line, problem, "write the intended value in one of these forms"
-    )
+    return _error(source, line, problem, "write the intended value in one of these forms")
 
 
 def _table(source: str, rows: list[tuple[int, list[str]]]) -> Table:

@@ -9,12 +9,7 @@ from rehearsal.calibration.scoring.predictions import Prediction
 from rehearsal.calibration.scoring.statistics import Errors
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.scores import (
-        BaselineScore,
-        FileScore,
-        RowScore,
-        ScoreReport,
-    )
+    from rehearsal.calibration.scoring.scores import BaselineScore, FileScore, RowScore, ScoreReport
 
 
 def report_json(report: ScoreReport) -> dict[str, Any]:
@@ -48,13 +43,10 @@ def _file_json(score: FileScore, *, has_rows: bool) -> dict[str, Any]:
         **_errors_json(errors),
         "fit": _errors_json(fitted) if fitted else None,
         "quantities": {
-            name: _errors_json(further)
-            for name, further in score.other_errors().items()
+            name: _errors_json(further) for name, further in score.other_errors().items()
         },
         "baselines": {b.baseline.name: b.mape for b in score.baselines},
-        "baseline_details": {
-            b.baseline.name: _baseline_json(b) for b in score.baselines
-        },
+        "baseline_details": {b.baseline.name: _baseline_json(b) for b in score.baselines},
         "invalid": [{"id": s.row.id, "reason": s.reason} for s in score.invalid],
         "notes": dict(score.file.notes),
         "composed": score.file.composed,

@@ -11,12 +11,7 @@ from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.topologies.units import format_memory, format_quantity
 
 if TYPE_CHECKING:
-    from rehearsal.calibration.scoring.scores import (
-        BaselineScore,
-        FileScore,
-        RowScore,
-        ScoreReport,
-    )
+    from rehearsal.calibration.scoring.scores import BaselineScore, FileScore, RowScore, ScoreReport
 
 _WORST = 5
 _HEADING = ("", "rows", "MAPE", "bias", "median", "p90", "worst")
@@ -48,15 +43,12 @@ def report_text(report: ScoreReport) -> str:
 def _file_text(score: FileScore, *, has_rows: bool) -> str:
     lines = [score.file.title, f"  {score.file.path}"]
     if score.file.composed:
-        lines.append(
-            f"  summed from parts, not measured end to end: {score.file.composed}"
-        )
+        lines.append(f"  summed from parts, not measured end to end: {score.file.composed}")
     table = [_HEADING, ("held out", *_cells(score.errors))]
     if score.fit_errors:
         table.append(("fitted", *_cells(score.fit_errors)))
     table += [
-        (f"{name}, held out", *_cells(errors))
-        for name, errors in score.other_errors().items()
+        (f"{name}, held out", *_cells(errors)) for name, errors in score.other_errors().items()
     ]
     table += [_baseline_cells(baseline) for baseline in score.baselines]
     lines.append(_indented(table))

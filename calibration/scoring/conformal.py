@@ -55,13 +55,9 @@ def _quantile(values: Numbers, weights: Numbers, part: Ratio) -> float:
     return float(values[order][min(place, len(values) - 1)])
 
 
-def left_out(
-    sources: Mapping[str, Sequence[float]], name: str
-) -> list[Sequence[float]]:
+def left_out(sources: Mapping[str, Sequence[float]], name: str) -> list[Sequence[float]]:
     """Errors of all sources but one; of all if it is none of them, or the only one."""
-    return [errors for each, errors in sources.items() if each != name] or [
-        *sources.values()
-    ]
+    return [errors for each, errors in sources.items() if each != name] or [*sources.values()]
 
 
 def shortest(sources: Sources, pool: Sources) -> tuple[float, float]:

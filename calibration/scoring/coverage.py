@@ -46,10 +46,7 @@ def covered_by_kind(files: Iterable[FileScore]) -> Mapping[Kind, Covered]:
 
 def coverage_text(covered: Mapping[Kind, Covered]) -> str:
     """Table of the kinds; empty if there are none."""
-    rows = [
-        (WORDS[kind], str(each.rows), f"{each.share:.0%}")
-        for kind, each in covered.items()
-    ]
+    rows = [(WORDS[kind], str(each.rows), f"{each.share:.0%}") for kind, each in covered.items()]
     heading = ("coverage of 90 % prediction intervals", "rows", "inside")
     return "\n".join(aligned([heading, *rows], num_left=1)) if rows else ""
 

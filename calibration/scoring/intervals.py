@@ -42,12 +42,7 @@ from rehearsal.simulator.prediction.intervals.kinds import (
     kind_of,
     network_of,
 )
-from rehearsal.simulator.prediction.intervals.published import (
-    FILE,
-    FORMAT,
-    published,
-    widening,
-)
+from rehearsal.simulator.prediction.intervals.published import FILE, FORMAT, published, widening
 from rehearsal.simulator.prediction.intervals.regimes import has_regime, regime_of
 from rehearsal.simulator.prediction.step.job import plan_profile, staged
 from rehearsal.simulator.process.progress import Progress
@@ -106,11 +101,7 @@ def measured_errors(files: Sequence[ScoreFile], fitted: Fitted) -> Errors:
 
 
 def _row_errors(
-    file: ScoreFile,
-    row: Row,
-    plan: Plan | CollectivePlan,
-    fitted: Fitted,
-    has_variants: bool,
+    file: ScoreFile, row: Row, plan: Plan | CollectivePlan, fitted: Fitted, has_variants: bool
 ) -> Iterator[tuple[Kind, float]]:
     """A row's error under each kind that it counts for."""
     if timed_quantity(file, row) is None:
@@ -227,10 +218,7 @@ def _lines(value: object, indent: str = "") -> str:
     if not isinstance(value, dict):
         return json.dumps(value)
     deeper = f"{indent} "
-    entries = (
-        f"{deeper}{json.dumps(key)}: {_lines(each, deeper)}"
-        for key, each in value.items()
-    )
+    entries = (f"{deeper}{json.dumps(key)}: {_lines(each, deeper)}" for key, each in value.items())
     return "{\n" + ",\n".join(entries) + f"\n{indent}}}"
 
 

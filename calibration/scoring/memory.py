@@ -61,11 +61,7 @@ class MemoryScore:
         """A table of the rates; empty if no row says anything about memory."""
         counts = (
             ("ran, but called OOM", self.ran_called_oom, self.ran),
-            (
-                "ran, but peak predicted above capacity",
-                self.ran_above_capacity,
-                self.ran,
-            ),
+            ("ran, but peak predicted above capacity", self.ran_above_capacity, self.ran),
             ("out of memory, but called a safe fit", self.oom_called_safe, self.oom),
             ("measured peak inside the 90 % interval", self.peaks_inside, self.peaks),
         )

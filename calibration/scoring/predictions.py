@@ -12,9 +12,7 @@ from rehearsal.calibration.score_files.records import QUANTITIES
 from rehearsal.simulator.api import Result, simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.defaults import offloaded_if_needed
 from rehearsal.simulator.prediction.intervals.published import Interval, step_interval
 from rehearsal.simulator.prediction.memory.fit import Fit, fit
@@ -134,8 +132,7 @@ def predict(
     if isinstance(plan, CollectivePlan):
         result = predict_collective(plan)
         return CollectivePrediction(
-            collective_time_s=result.time_s,
-            interval=result.interval if has_interval else None,
+            collective_time_s=result.time_s, interval=result.interval if has_interval else None
         )
     return predict_training(plan, engine, has_interval=has_interval, values=values)
 
@@ -192,11 +189,7 @@ def predict_training(
         fits=parts.total <= job.cluster.device.memory,
         verdict=fit(parts, job.cluster.device.memory),
         interval=step_interval(
-            plan,
-            job,
-            lambda: (
-                (result or simulate(plan, engine=engine, profile=profile)).breakdown
-            ),
+            plan, job, lambda: (result or simulate(plan, engine=engine, profile=profile)).breakdown
         )
         if has_interval
         else None,

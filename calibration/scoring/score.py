@@ -25,11 +25,7 @@ from rehearsal.calibration.score_files.records import (
 )
 from rehearsal.calibration.scoring.coverage import of_others, source_of
 from rehearsal.calibration.scoring.folds import left_out_values
-from rehearsal.calibration.scoring.predictions import (
-    CollectivePrediction,
-    Prediction,
-    predict,
-)
+from rehearsal.calibration.scoring.predictions import CollectivePrediction, Prediction, predict
 from rehearsal.calibration.scoring.scores import (
     BaselineScore,
     Comparison,
@@ -41,10 +37,7 @@ from rehearsal.calibration.scoring.statistics import constant_mfu, summarize
 from rehearsal.simulator.errors import Fault, PlanError, RehearsalError
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.positions import finder, key_path
-from rehearsal.simulator.prediction.collective_benchmark.plan import (
-    CollectivePlan,
-    is_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan, is_collective
 from rehearsal.simulator.prediction.results.prediction import Engine
 from rehearsal.simulator.process.collector import collector_paused
 from rehearsal.simulator.process.progress import Progress
@@ -56,10 +49,7 @@ _Predicted = Prediction | CollectivePrediction | str
 
 
 def score_files(
-    paths: Sequence[str | os.PathLike[str]],
-    *,
-    rows: bool = False,
-    engine: Engine = "analytical",
+    paths: Sequence[str | os.PathLike[str]], *, rows: bool = False, engine: Engine = "analytical"
 ) -> ScoreReport:
     """Report on score files, folders of them, or patterns.
 
@@ -109,9 +99,7 @@ def row_plan(file: ScoreFile, row: Row) -> _Plan:
     return kind.from_mapping(file.plan, row.overrides)
 
 
-def _checked_plans(
-    files: Iterable[ScoreFile],
-) -> dict[str, list[tuple[Row, _Plan | str]]]:
+def _checked_plans(files: Iterable[ScoreFile]) -> dict[str, list[tuple[Row, _Plan | str]]]:
     """Rows of each file, by path, with their plans or why there is none.
 
     Raises:
@@ -146,10 +134,7 @@ def _in_base(file: ScoreFile, fault: Fault) -> Fault:
     """A fault of the [plan] table at its place in the file."""
     (line, column), _ = finder(file.text)(("plan", *key_path(fault.key)))
     return Fault(
-        f"plan.{fault.key}",
-        fault.problem,
-        fault.remedy,
-        given=f"{file.path}:{line}:{column}",
+        f"plan.{fault.key}", fault.problem, fault.remedy, given=f"{file.path}:{line}:{column}"
     )
 
 
@@ -169,17 +154,12 @@ def _score(file: ScoreFile, predicted: Sequence[_Predicted]) -> FileScore:
     rows = tuple(_row_score(file, row, p, known) for row, p in reached)
     baselines = [_baseline_score(baseline, rows) for baseline in file.baselines]
     return FileScore(
-        file=file,
-        rows=rows,
-        baselines=tuple(baseline for baseline in baselines if baseline),
+        file=file, rows=rows, baselines=tuple(baseline for baseline in baselines if baseline)
     )
 
 
 def _row_score(
-    file: ScoreFile,
-    row: Row,
-    predicted: _Predicted,
-    known: Mapping[str, Prediction],
+    file: ScoreFile, row: Row, predicted: _Predicted, known: Mapping[str, Prediction]
 ) -> RowScore:
     if isinstance(predicted, str):
         return RowScore(row=row, reason=f"{row.place}: {predicted}")
@@ -191,9 +171,7 @@ def _row_score(
     comparisons = []
     absent = ", ".join(name for name in row.measured if name not in names)
     reason = (
-        f"{absent} is not predicted for this plan"
-        if absent
-        else "the row has no measured value"
+        f"{absent} is not predicted for this plan" if absent else "the row has no measured value"
     )
     for name in names:
         if name not in SPEEDUPS:
@@ -207,9 +185,7 @@ def _row_score(
         else:
             rate = SPEEDUPS[name]
             value = predicted.quantity(rate) / known[row.relative_to].quantity(rate)
-        comparisons.append(
-            Comparison(quantity=name, measured=row.measured[name], predicted=value)
-        )
+        comparisons.append(Comparison(quantity=name, measured=row.measured[name], predicted=value))
     return RowScore(
         row=row,
         main=comparisons[0] if comparisons else None,
@@ -220,9 +196,7 @@ def _row_score(
     )
 
 
-def _baseline_score(
-    baseline: Baseline, rows: Iterable[RowScore]
-) -> BaselineScore | None:
+def _baseline_score(baseline: Baseline, rows: Iterable[RowScore]) -> BaselineScore | None:
     """A baseline's errors; None if there are no rows to compute them on."""
     if baseline.compute != CONSTANT_MFU:
         assert baseline.mape is not None
@@ -230,22 +204,15 @@ def _baseline_score(
     times = [
         (score.row, score.prediction, score.row.measured["step_time_s"])
         for score in rows
-        if isinstance(score.prediction, Prediction)
-        and "step_time_s" in score.row.measured
+        if isinstance(score.prediction, Prediction) and "step_time_s" in score.row.measured
     ]
     fitted = [(p.ideal_time_s, time) for row, p, time in times if row.is_fit]
     if not fitted:
         return None
     constant = constant_mfu(*map(list, zip(*fitted, strict=True)))
     errors = summarize(
-        [
-            (row.id, p.ideal_time_s / constant / time - 1)
-            for row, p, time in times
-            if not row.is_fit
-        ]
+        [(row.id, p.ideal_time_s / constant / time - 1) for row, p, time in times if not row.is_fit]
     )
     if errors is None:
         return None
-    return BaselineScore(
-        baseline=baseline, mape=errors.mape, errors=errors, constant=constant
-    )
+    return BaselineScore(baseline=baseline, mape=errors.mape, errors=errors, constant=constant)

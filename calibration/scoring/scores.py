@@ -6,21 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rehearsal.calibration.score_files.records import (
-    QUANTITIES,
-    SPEEDUPS,
-    Baseline,
-    Row,
-    ScoreFile,
-)
+from rehearsal.calibration.score_files.records import QUANTITIES, SPEEDUPS, Baseline, Row, ScoreFile
 from rehearsal.calibration.scoring.as_json import report_json
 from rehearsal.calibration.scoring.as_markdown import report_markdown
 from rehearsal.calibration.scoring.as_text import report_text
-from rehearsal.calibration.scoring.coverage import (
-    Covered,
-    coverage_text,
-    covered_by_kind,
-)
+from rehearsal.calibration.scoring.coverage import Covered, coverage_text, covered_by_kind
 from rehearsal.calibration.scoring.memory import MemoryScore, memory_score
 from rehearsal.calibration.scoring.predictions import CollectivePrediction, Prediction
 from rehearsal.calibration.scoring.regimes import (
@@ -185,9 +175,7 @@ class FileScore:
         by_quantity: dict[str, list[tuple[str, float]]] = {}
         for score in self.rows:
             for further in score.others if not score.row.is_fit else ():
-                by_quantity.setdefault(further.quantity, []).append(
-                    (score.row.id, further.error)
-                )
+                by_quantity.setdefault(further.quantity, []).append((score.row.id, further.error))
         return {
             quantity: errors
             for quantity, pairs in by_quantity.items()

@@ -21,10 +21,7 @@ from numpy.typing import NDArray
 
 from rehearsal.simulator.errors import Fault, MissingOptional, PlanError
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.prediction.similarity_search.result import (
-    SearchResult,
-    predict_search,
-)
+from rehearsal.simulator.prediction.similarity_search.result import SearchResult, predict_search
 from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 MAX_VECTORS = 10_000_000
@@ -75,9 +72,7 @@ class MeasuredSearch:
         }
 
 
-def run_search(
-    plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0
-) -> MeasuredSearch:
+def run_search(plan: SimilaritySearchPlan, *, repeats: int = 5, seed: int = 0) -> MeasuredSearch:
     """Build the index of a plan on one thread, and search it.
 
     Args:
@@ -128,9 +123,7 @@ def _built(faiss: Any, plan: SimilaritySearchPlan, random: np.random.Generator) 
     search = plan.similarity_search
     cells = faiss.IndexFlatL2(search.dimension)
     cells.add(_vectors(random, search.cells, search.dimension))
-    index = faiss.IndexIVFPQ(
-        cells, search.dimension, search.cells, search.code_bytes, 8
-    )
+    index = faiss.IndexIVFPQ(cells, search.dimension, search.cells, search.code_bytes, 8)
     index.quantizer_trains_alone = 0
     index.cp.niter = index.pq.cp.niter = 1
     index.cp.min_points_per_centroid = index.pq.cp.min_points_per_centroid = 1
@@ -154,9 +147,7 @@ def _built(faiss: Any, plan: SimilaritySearchPlan, random: np.random.Generator) 
     return replicas
 
 
-def _vectors(
-    random: np.random.Generator, count: int, dimension: int
-) -> NDArray[np.float32]:
+def _vectors(random: np.random.Generator, count: int, dimension: int) -> NDArray[np.float32]:
     return random.random((count, dimension), dtype=np.float32)
 
 
@@ -165,18 +156,12 @@ def _faults(plan: SimilaritySearchPlan) -> Iterator[Fault]:
     search, devices = plan.similarity_search, plan.cluster.num_devices
     key = "similarity_search"
     if devices > MAX_DEVICES:
-        problem = (
-            f"real runs of a similarity search support up to {MAX_DEVICES} devices"
-        )
+        problem = f"real runs of a similarity search support up to {MAX_DEVICES} devices"
         name = "nodes" if plan.cluster.nodes > 1 else "devices_per_node"
         yield Fault(f"cluster.{name}", f"{problem}, got {devices}", "use fewer devices")
     if search.vectors > MAX_VECTORS:
-        problem = (
-            f"real runs of a similarity search support at most {MAX_VECTORS:,} vectors"
-        )
-        yield Fault(
-            f"{key}.vectors", problem, "reduce the numbers of vectors and cells"
-        )
+        problem = f"real runs of a similarity search support at most {MAX_VECTORS:,} vectors"
+        yield Fault(f"{key}.vectors", problem, "reduce the numbers of vectors and cells")
     elif search.cells > search.vectors:
         problem = f"the number of cells must not exceed the {search.vectors:,.0f}"
         yield Fault(f"{key}.cells", f"{problem} vectors", "reduce the number of cells")

@@ -73,22 +73,13 @@ def _studies() -> None:
 
 def _study_options(command: Callable[..., None]) -> Callable[..., None]:
     options = (
-        click.option(
-            "--seed", type=int, default=1, help="Random seed for generating plans."
-        ),
+        click.option("--seed", type=int, default=1, help="Random seed for generating plans."),
         click.option("--plans", type=_COUNT, default=40, help="Number of plans."),
         click.option(
-            "--repeats",
-            type=_COUNT,
-            default=_STUDY_REPEATS,
-            help="Number of steps to time.",
+            "--repeats", type=_COUNT, default=_STUDY_REPEATS, help="Number of steps to time."
         ),
-        click.option(
-            "--predict", is_flag=True, help="Predict the plans without running them."
-        ),
-        click.option(
-            "--resume", is_flag=True, help="Keep the rows already in the results file."
-        ),
+        click.option("--predict", is_flag=True, help="Predict the plans without running them."),
+        click.option("--resume", is_flag=True, help="Keep the rows already in the results file."),
         click.option("--write", type=FILE, help="Results file."),
     )
     for option in reversed(options):
@@ -111,9 +102,7 @@ def _links(repeats: int) -> None:
 
 
 @_studies.command("orders")
-@click.option(
-    "--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Number of steps to time."
-)
+@click.option("--repeats", type=_COUNT, default=_ORDER_REPEATS, help="Number of steps to time.")
 def _orders(repeats: int) -> None:
     """Run ring all-reduce with topology-aware and mismatched rank orders."""
     factors = ring_orders.measure(ring_orders.CASES, repeats, _say_factor)
@@ -121,10 +110,7 @@ def _orders(repeats: int) -> None:
 
 
 def _say_factor(factor: ring_orders.Factor) -> None:
-    _print(
-        f"{factor.case.name:42}{factor.predicted_factor:8.3f}"
-        f"{factor.measured_factor:8.3f}"
-    )
+    _print(f"{factor.case.name:42}{factor.predicted_factor:8.3f}{factor.measured_factor:8.3f}")
 
 
 @_studies.command("capacity")
@@ -162,9 +148,7 @@ def _apart(**options: Any) -> None:
 
 @_studies.command("curves")
 @click.option("--seeds", type=_COUNT, default=10, help="Seeds per scheme.")
-@click.option(
-    "--resume", is_flag=True, help="Keep the runs already in the results file."
-)
+@click.option("--resume", is_flag=True, help="Keep the runs already in the results file.")
 def _curves(seeds: int, resume: bool) -> None:
     """Compare simulated loss curves with real ones."""
     path = results.FOLDER / f"{learning_curves.NAME}.toml"
@@ -193,9 +177,7 @@ def _again(which: str, file: Path | None, update: bool) -> None:
     kind = _KINDS[which]
     path = file or results.FOLDER / f"{kind.NAME}.toml"
     every = [
-        replace(kind.predicted(row.drawn), seen=row.seen, stored=row.stored)
-        if row.seen
-        else row
+        replace(kind.predicted(row.drawn), seen=row.seen, stored=row.stored) if row.seen else row
         for row in stored_rows(path, kind.FIGURES)
     ]
     if update:

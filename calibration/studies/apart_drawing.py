@@ -93,9 +93,7 @@ _SCHEMES: dict[str, Callable[[Random, int], Keys]] = {
     "local-sgd": _means,
     "gossip": _neighbors,
     "elastic-averaging": lambda rng, hosts: _servers(rng, hosts) | _means(rng, hosts),
-    "stale-synchronous": lambda rng, hosts: (
-        _servers(rng, hosts) | {"bound": rng.randrange(4)}
-    ),
+    "stale-synchronous": lambda rng, hosts: _servers(rng, hosts) | {"bound": rng.randrange(4)},
     "downpour": _downpour,
     "diloco": _fragments,
     "sandblaster": _sandblaster,

@@ -22,14 +22,7 @@ from random import Random
 
 from rehearsal.calibration.studies import results
 from rehearsal.calibration.studies.apart_drawing import KINDS, draw
-from rehearsal.calibration.studies.rows import (
-    Drawn,
-    Row,
-    Seen,
-    drawn_rows,
-    entry,
-    error_tables,
-)
+from rehearsal.calibration.studies.rows import Drawn, Row, Seen, drawn_rows, entry, error_tables
 from rehearsal.calibration.torch_engine.running import Options, as_run, run
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
@@ -51,9 +44,7 @@ def predicted_rows(seed: int, count: Count) -> list[Row]:
         count: plans [1].
     """
     rng = Random(seed)  # noqa: S311 - no secrets
-    rows = drawn_rows(
-        lambda kind: draw(rng, kind), KINDS, predicted, (_SHORTEST, _LONGEST)
-    )
+    rows = drawn_rows(lambda kind: draw(rng, kind), KINDS, predicted, (_SHORTEST, _LONGEST))
     return list(islice(rows, int(count)))
 
 

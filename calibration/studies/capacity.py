@@ -58,10 +58,7 @@ def _point(hosts: int, rate: int) -> Point:
 
 def report(points: list[Point]) -> list[str]:
     """Lines of a file."""
-    title = (
-        "Total forwarding rate of this machine, with all hosts of a ring sending at"
-        " once."
-    )
+    title = "Total forwarding rate of this machine, with all hosts of a ring sending at once."
     entries = (
         {
             "hosts": int(point.hosts),

@@ -105,11 +105,7 @@ def plan_of(scheme: str, step: str = "2 s") -> Plan:
         "device": "gtx-580",
         "profile": "gloo-emulated",
         "nodes": _WORKERS,
-        "network": {
-            "link": "ethernet-1",
-            "bandwidth": "10 Mbit/s",
-            "multipath": "one",
-        },
+        "network": {"link": "ethernet-1", "bandwidth": "10 Mbit/s", "multipath": "one"},
     }
     if scheme == "hogwild":
         cluster = {"device": "xeon-x5670", "cores": _WORKERS}
@@ -159,9 +155,7 @@ def compared(plan: Plan, seed: int, world: World, steps: Count = _STEPS) -> Run:
     return Run(scheme, seed, *(round(number, 4) for number in found))
 
 
-def simulated(
-    plan: Plan, problem: ModuleProblem, seed: int, steps: Count
-) -> tuple[Curve, Batches]:
+def simulated(plan: Plan, problem: ModuleProblem, seed: int, steps: Count) -> tuple[Curve, Batches]:
     """What the simulator has of a run, and the samples of it."""
     setting = recorded(plan, int(steps), seed)
     assert setting.history is not None, "it was asked for"
@@ -218,17 +212,12 @@ def options_of(scheme: str) -> Options:
 def median_errors(runs: Iterable[Run]) -> dict[str, Ratio]:
     """Median error of each scheme, without its sign [1]."""
     by_scheme = groupby(sorted(runs), key=lambda run: run.scheme)
-    return {
-        scheme: round(median(abs(run.error) for run in some), 4)
-        for scheme, some in by_scheme
-    }
+    return {scheme: round(median(abs(run.error) for run in some), 4) for scheme, some in by_scheme}
 
 
 def report(runs: Sequence[Run], seeds: Count) -> list[str]:
     """Lines of a file."""
-    title = (
-        "Simulated and measured time to a target loss, for each synchronization scheme."
-    )
+    title = "Simulated and measured time to a target loss, for each synchronization scheme."
     lines = results.head(title, f"curves --seeds {seeds}")
     lines += ["", "[median_error]", *results.keys(median_errors(runs))]
     return [*lines, *results.rows(run._asdict() for run in sorted(runs))]

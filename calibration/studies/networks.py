@@ -10,13 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from rehearsal.calibration.studies.rows import Keys
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Seconds,
-    parse_quantity,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, parse_quantity
 
 TOPOLOGIES = ("ring", "wheel", "star", "random")
 _RATES = (50, 500)  # Mbit/s

@@ -80,12 +80,7 @@ class Digits:
 
 
 def real_curve(  # noqa: PLR0913, PLR0917 - a run, and what it is of
-    plan: Plan,
-    problem: Problem,
-    batches: Batches,
-    seed: int,
-    steps: Count,
-    world: World,
+    plan: Plan, problem: Problem, batches: Batches, seed: int, steps: Count, world: World
 ) -> list[Point]:
     """Loss against time of a real run.
 
@@ -113,11 +108,7 @@ def real_curve(  # noqa: PLR0913, PLR0917 - a run, and what it is of
 
 
 def _noted(
-    work: Callable[..., list[Moment]],
-    task: Assignment,
-    whole: Plan,
-    periods: int,
-    member: Member,
+    work: Callable[..., list[Moment]], task: Assignment, whole: Plan, periods: int, member: Member
 ) -> list[Moment]:
     """Moments of a process."""
     choose_device(task, member, whole.world_size)
@@ -171,9 +162,7 @@ def _now(numbers: torch.Tensor) -> Moment:
     return Moment(moment, numbers.detach().double().numpy().copy())
 
 
-def _points(
-    plan: Plan, problem: Problem, found: Sequence[Sequence[Moment]]
-) -> Iterator[Point]:
+def _points(plan: Plan, problem: Problem, found: Sequence[Sequence[Moment]]) -> Iterator[Point]:
     """Loss of what servers have, of threads' common weights, or of workers' mean."""
     workers, servers = found[: plan.world_size], found[plan.world_size :]
     begin = min(moments[0].time for moments in workers)

@@ -13,12 +13,7 @@ from math import ceil, sqrt
 from random import Random
 from typing import Any, NamedTuple
 
-from rehearsal.calibration.studies.networks import (
-    TOPOLOGIES,
-    Network,
-    drawn_network,
-    times_sent,
-)
+from rehearsal.calibration.studies.networks import TOPOLOGIES, Network, drawn_network, times_sent
 from rehearsal.calibration.studies.rows import Drawn, Keys
 from rehearsal.topologies.units import Count, Flop, Ratio, Seconds, parse_quantity
 
@@ -34,13 +29,7 @@ _MAX_WIDTH = 960  # within the widths of kernels that are measured
 _MAX_DEPTH = 6  # layers of a stage
 _MOST_SAMPLES = {"mlp": 8192, "gpt": 192, "resnet18": 48}  # as kernels are measured
 _MOST_OF_ALL = 2_000  # Mbit/s that all hosts together may send, beside kernels
-_EMPHASIS: tuple[tuple[Ratio, Ratio], ...] = (
-    (1, 1),
-    (1, 1),
-    (1, 1),
-    (0.3, 1),
-    (1, 0.3),
-)
+_EMPHASIS: tuple[tuple[Ratio, Ratio], ...] = ((1, 1), (1, 1), (1, 1), (0.3, 1), (1, 0.3))
 _RATE = {
     name: parse_quantity(rate, "FLOP/s")
     for name, rate in {
@@ -68,9 +57,7 @@ class Wanted(NamedTuple):
 
     def flop(self, family: str) -> Flop:
         """Approximate FLOP that a rank can compute in its time."""
-        return (
-            self.computing * min(1.0, self.cores / self.network.hosts) * _RATE[family]
-        )
+        return self.computing * min(1.0, self.cores / self.network.hosts) * _RATE[family]
 
 
 def draw(rng: Random, kind: str, cores: Count) -> Drawn:

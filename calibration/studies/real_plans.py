@@ -122,9 +122,7 @@ def measured(row: Row, repeats: Count, folder: Path = results.FOLDER) -> Row:
         folder: of the profile.
     """
     load = os.getloadavg()[0]
-    options = Options(
-        network="emulated", steps=int(repeats), warm_up=_WARM_UP, is_profiled=False
-    )
+    options = Options(network="emulated", steps=int(repeats), warm_up=_WARM_UP, is_profiled=False)
     comparison = compare(row.drawn.name, plan_of(row.drawn.plan, folder), options)
     figures = (comparison.is_ledger_equal, round(load, 2))
     others = dict(zip(FIGURES, figures, strict=True))

@@ -63,18 +63,13 @@ class Case(NamedTuple):
         }
         if self.spokes < 1:
             network["degraded"] = [
-                {"link": [0, rim], "factor": self.spokes}
-                for rim in range(3, self.hosts)
+                {"link": [0, rim], "factor": self.spokes} for rim in range(3, self.hosts)
             ]
         mapping = {
             "model": {"family": "mlp", "widths": [_WIDTH] * 5},
             "batch": {"global": self.hosts, "micro": 1},
             "training": {"precision": "fp32", "optimizer": "sgd"},
-            "synchronization": {
-                "algorithm": "ring",
-                "overlap": False,
-                "ring_order": order,
-            },
+            "synchronization": {"algorithm": "ring", "overlap": False, "ring_order": order},
             "cluster": {
                 "device": "gtx-580",
                 "profile": "gloo-emulated",
@@ -117,9 +112,7 @@ class Factor(NamedTuple):
         return self.measured[1] / self.measured[0]
 
 
-def measure(
-    cases: Sequence[Case], repeats: Count, show: Callable[[Factor], None]
-) -> list[Factor]:
+def measure(cases: Sequence[Case], repeats: Count, show: Callable[[Factor], None]) -> list[Factor]:
     """Factors of some cases.
 
     Args:
@@ -139,10 +132,7 @@ def measure(
 
 def report(factors: Iterable[Factor]) -> list[str]:
     """Lines of a file."""
-    title = (
-        "Ring all-reduce with topology-aware and mismatched rank orders: predicted,"
-        " then run."
-    )
+    title = "Ring all-reduce with topology-aware and mismatched rank orders: predicted, then run."
     entries = (
         {
             "name": factor.case.name,

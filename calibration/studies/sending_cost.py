@@ -39,14 +39,7 @@ from rehearsal.calibration.torch_engine.timed.task import common_moment
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.topologies.graphs.direct import ring
 from rehearsal.topologies.graphs.wiring import Wiring
-from rehearsal.topologies.units import (
-    Bytes,
-    Count,
-    Ratio,
-    Seconds,
-    format_quantity,
-    parse_quantity,
-)
+from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds, format_quantity, parse_quantity
 
 NAME = "gloo-two-hosts-cores"
 _RATES = ("100 Mbit/s", "200 Mbit/s", "500 Mbit/s")

@@ -12,12 +12,7 @@ from math import sqrt
 from random import Random
 from typing import Any
 
-from rehearsal.calibration.studies.networks import (
-    TOPOLOGIES,
-    Network,
-    drawn_network,
-    times_sent,
-)
+from rehearsal.calibration.studies.networks import TOPOLOGIES, Network, drawn_network, times_sent
 from rehearsal.calibration.studies.rows import Drawn, Keys
 from rehearsal.topologies.units import Bytes, parse_quantity
 
@@ -95,10 +90,7 @@ def _staged(rng: Random, network: Network, *, stages: int, replicas: int) -> Key
     return {
         "model": {"family": "mlp", "widths": [width] * (layers + 1)},
         "batch": {"global": micro * count * replicas, "micro": micro},
-        "parallelism": {
-            "pipeline": stages,
-            "schedule": rng.choice(("1f1b", "gpipe", "zb-h1")),
-        },
+        "parallelism": {"pipeline": stages, "schedule": rng.choice(("1f1b", "gpipe", "zb-h1"))},
         "synchronization": {
             "algorithm": rng.choice(("ring", "halving-doubling", "tree")),
             "overlap": rng.random() < 0.5,

@@ -50,9 +50,7 @@ def predicted_rows(seed: int, count: Count) -> list[Row]:
         count: plans [1].
     """
     rng = Random(seed)  # noqa: S311 - no secrets
-    rows = drawn_rows(
-        lambda kind: draw(rng, kind), _KINDS, predicted, (_SHORTEST, _LONGEST)
-    )
+    rows = drawn_rows(lambda kind: draw(rng, kind), _KINDS, predicted, (_SHORTEST, _LONGEST))
     return list(islice(rows, int(count)))
 
 
@@ -91,9 +89,7 @@ def measured(row: Row, repeats: Count) -> Row:
     """
     timed = run_timed(_job(row.drawn.plan), repeats=repeats)
     figures = (round(timed.wire_bytes), timed.cpu_share, timed.load)
-    others = {
-        name: round(value, 3) for name, value in zip(FIGURES, figures, strict=True)
-    }
+    others = {name: round(value, 3) for name, value in zip(FIGURES, figures, strict=True)}
     return replace(row, seen=Seen(timed.step_times, others))
 
 
@@ -106,12 +102,7 @@ def is_as_predicted(row: Row) -> bool:
 
 def report(rows: Sequence[Row], seed: int) -> list[str]:
     """Lines of a study's file; rows that have not run have no time."""
-    counted = {
-        "seed": seed,
-        "plans": len(rows),
-        "profile": "gloo-emulated",
-        **contended(rows),
-    }
+    counted = {"seed": seed, "plans": len(rows), "profile": "gloo-emulated", **contended(rows)}
     lines = results.head(
         "Random plans on emulated networks: predicted first, then run.",
         f"study --seed {seed} --plans {len(rows)}",

@@ -70,9 +70,7 @@ def measure(rate: BytesPerSecond, repeats: Count) -> list[tuple[Case, Seconds]]:
     """
     cases = [
         case
-        for case in (
-            Case(*collective, size) for collective in _COLLECTIVES for size in _SIZES
-        )
+        for case in (Case(*collective, size) for collective in _COLLECTIVES for size in _SIZES)
         if case.num_bytes < _LONGEST * rate
     ]
     cable = Wiring(network=ring(hosts=2, bandwidth=rate, latency=0.0))
@@ -88,9 +86,7 @@ def measure(rate: BytesPerSecond, repeats: Count) -> list[tuple[Case, Seconds]]:
     ]
 
 
-def _timed(
-    member: Member, cases: Sequence[Case], repeats: Count
-) -> list[list[Seconds]]:
+def _timed(member: Member, cases: Sequence[Case], repeats: Count) -> list[list[Seconds]]:
     """Times of every case on this rank, one a repetition [s]."""
     return [
         [_once(member, case, 2 * number) for _ in range(int(repeats) + 1)][1:]

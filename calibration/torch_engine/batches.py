@@ -14,9 +14,7 @@ from rehearsal.calibration.torch_engine.task import Assignment
 from rehearsal.models.model import Model
 
 
-def own_batch(
-    task: Assignment, local: Local, groups: Groups, number: int
-) -> tuple[Any, Any]:
+def own_batch(task: Assignment, local: Local, groups: Groups, number: int) -> tuple[Any, Any]:
     """This rank's samples of a step, and what it should have put out.
 
     Args:

@@ -8,16 +8,10 @@ from typing import Any, Protocol
 
 from rehearsal.calibration.similarity_search.running import MeasuredSearch, run_search
 from rehearsal.calibration.similarity_search.text import search_text
-from rehearsal.calibration.torch_engine.collective_benchmark.running import (
-    run_collective,
-)
+from rehearsal.calibration.torch_engine.collective_benchmark.running import run_collective
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.running import Options
-from rehearsal.calibration.torch_engine.validation import (
-    Comparison,
-    Validation,
-    compare,
-)
+from rehearsal.calibration.torch_engine.validation import Comparison, Validation, compare
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
@@ -101,9 +95,7 @@ class Benchmarks:
         )
 
 
-def validate_benchmarks(
-    plans: Sequence[tuple[str, PlanFile]], options: Options
-) -> Benchmarks:
+def validate_benchmarks(plans: Sequence[tuple[str, PlanFile]], options: Options) -> Benchmarks:
     """Predict and run plans one after the other."""
     results: list[tuple[str, Benchmarked | Comparison]] = []
     for name, plan in plans:

@@ -27,15 +27,8 @@ from rehearsal.calibration.torch_engine.splits.experts import (
     spread,
     weights_of,
 )
-from rehearsal.calibration.torch_engine.splits.fsdp import (
-    Apart,
-    Division,
-    shard,
-    whole_layers,
-)
-from rehearsal.calibration.torch_engine.splits.gradient_transport import (
-    GradientTransport,
-)
+from rehearsal.calibration.torch_engine.splits.fsdp import Apart, Division, shard, whole_layers
+from rehearsal.calibration.torch_engine.splits.gradient_transport import GradientTransport
 from rehearsal.calibration.torch_engine.splits.replicas import Copies, replicate
 from rehearsal.calibration.torch_engine.splits.spatial import partition
 from rehearsal.calibration.torch_engine.splits.whole_samples import keep_whole
@@ -46,10 +39,7 @@ from rehearsal.simulator.lowering.replicas.compressed_sums import is_compressed
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.lowering.replicas.state_owners import has_owners
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.planning.layer_settings import (
-    layer_settings,
-    layers_by_neurons,
-)
+from rehearsal.simulator.planning.layer_settings import layer_settings, layers_by_neurons
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
@@ -234,14 +224,11 @@ def _mix_precision(parts: Iterable[Part], plan: Plan) -> None:
                 layer.autocast = compute
 
 
-def _undivided(
-    parts: Iterable[Part], mesh: ParallelismSection
-) -> list[list[nn.Parameter]]:
+def _undivided(parts: Iterable[Part], mesh: ParallelismSection) -> list[list[nn.Parameter]]:
     """Parameters of layers that every replica holds whole, last first."""
     layers = [layer for part in parts for layer in whole_layers(part, mesh)]
     trained = (
-        [each for each in layer.parameters() if each.requires_grad]
-        for layer in reversed(layers)
+        [each for each in layer.parameters() if each.requires_grad] for layer in reversed(layers)
     )
     return [parameters for parameters in trained if parameters]
 
@@ -255,9 +242,7 @@ def _division(plan: Plan, groups: Groups) -> Division:
         mesh=groups.mesh_of_shards(),
         policy=MixedPrecisionPolicy(*formats),
         choices=mesh,
-        experts=Apart(groups.mesh("expert-data"), mesh.replicas)
-        if mesh.expert > 1
-        else None,
+        experts=Apart(groups.mesh("expert-data"), mesh.replicas) if mesh.expert > 1 else None,
     )
 
 
@@ -296,9 +281,7 @@ def split_part(part: Part, plan: Plan, groups: Groups) -> dict[str, Divisions]:
                 keep_whole(layer, group, order)
                 continue
             is_ring = settings.context_method == "ring"
-            divide_tokens(
-                [layer], group, order, is_ring=is_ring, is_balanced=is_balanced
-            )
+            divide_tokens([layer], group, order, is_ring=is_ring, is_balanced=is_balanced)
     if mesh.sequence:
         own = token_places(plan, groups.device)[groups.context]
         place_routes(layers, own.chunk(mesh.tensor)[groups.tensor])
@@ -352,9 +335,7 @@ def drop(layer: LayerModule, plan: Plan) -> None:
     recompute = layer_settings(plan.parallelism, layer.layer).recompute
     is_full = recompute == "full"
     operators = layer.layer.operators
-    dropped = [
-        operator for operator in operators if is_full or operator.is_core_attention
-    ]
+    dropped = [operator for operator in operators if is_full or operator.is_core_attention]
     layer.recomputes_core = recompute == "selective"
     layer.stops = stops(plan) and len(read_again(dropped)) < len(dropped)
     if is_full and layer.layer.role == "block":
@@ -396,10 +377,7 @@ def _copied(network: Network, parts: Mapping[int, Part], plan: Plan) -> str | No
     }
     for number in {0, len(placement) - 1} & set(parts):
         by_name: dict[str, nn.Parameter] = dict(parts[number].named_parameters())
-        return next(
-            (name for name, parameter in by_name.items() if id(parameter) in shared),
-            None,
-        )
+        return next((name for name, parameter in by_name.items() if id(parameter) in shared), None)
     return None
 
 

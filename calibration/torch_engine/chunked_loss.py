@@ -37,17 +37,13 @@ class _Chunked(torch.autograd.Function):
 
     @staticmethod
     @override
-    def forward(
-        ctx: Any, chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor
-    ) -> Tensor:
+    def forward(ctx: Any, chunks: int, targets: Tensor, hidden: Tensor, *weights: Tensor) -> Tensor:
         """The loss; its gradients are saved for the backward pass."""
         is_trained = ctx.needs_input_grad[3]
         own = [weight.detach().requires_grad_(is_trained) for weight in weights]
         total = hidden.new_zeros((), dtype=torch.float32)
         of_hidden = []
-        for chunk, wanted in zip(
-            hidden.chunk(chunks), targets.chunk(chunks), strict=True
-        ):
+        for chunk, wanted in zip(hidden.chunk(chunks), targets.chunk(chunks), strict=True):
             rows = chunk.detach().requires_grad_()
             with torch.enable_grad():
                 loss = functional.cross_entropy(

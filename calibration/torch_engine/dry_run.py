@@ -9,12 +9,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from rehearsal.calibration.torch_engine.errors import require_torch
-from rehearsal.calibration.torch_engine.plan_keys import (
-    Change,
-    as_run,
-    change_lines,
-    removed_keys,
-)
+from rehearsal.calibration.torch_engine.plan_keys import Change, as_run, change_lines, removed_keys
 from rehearsal.calibration.torch_engine.refusals import refuse
 from rehearsal.calibration.torch_engine.task import DROPOUT, assign, ledger_of
 from rehearsal.calibration.torch_engine.validation import ledger_lines, unequal_rows
@@ -109,9 +104,7 @@ class DryRun:
                 "error = predicted / measured - 1",
                 "",
                 *change_lines(self.changes),
-                *ledger_lines(
-                    self.measured, unequal_rows(self.predicted, self.measured)
-                ),
+                *ledger_lines(self.measured, unequal_rows(self.predicted, self.measured)),
             ]
         )
 

@@ -61,9 +61,7 @@ class _WithoutData(TorchDispatchMode):
         self._fake = FakeTensorMode(allow_non_fake_inputs=True)
 
     @override
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Run one operation."""
         if any(issubclass(kind, DTensor) for kind in types):
             return NotImplemented  # it comes again, in terms of local tensors

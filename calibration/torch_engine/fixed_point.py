@@ -24,11 +24,7 @@ from typing_extensions import override
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.torch_engine.carried import count
 from rehearsal.calibration.torch_engine.compression.codecs import as_bytes, from_bytes
-from rehearsal.calibration.torch_engine.compression.reductions import (
-    Pending,
-    Steps,
-    by_owners,
-)
+from rehearsal.calibration.torch_engine.compression.reductions import Pending, Steps, by_owners
 from rehearsal.simulator.planning.plan import Plan
 
 WORDS = {"fixed16": torch.int16, "fixed8": torch.int8}

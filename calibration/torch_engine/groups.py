@@ -19,14 +19,7 @@ from rehearsal.simulator.primitives.workload import Axis
 Place = Axis | Literal["copies"]
 """An axis; or the pairs of ranks with the same two stages, beside the pipeline."""
 
-ALWAYS: tuple[Place, ...] = (
-    "tensor",
-    "context",
-    "data",
-    "pipeline",
-    "embedding",
-    "model",
-)
+ALWAYS: tuple[Place, ...] = ("tensor", "context", "data", "pipeline", "embedding", "model")
 
 
 def has_copies(mesh: ParallelismSection) -> bool:
@@ -118,9 +111,7 @@ class Groups:
                 made = new_group([begin + rank for rank in ranks])
                 if begin == self.first and self.rank in ranks:
                     self._groups[axis] = made
-                    self.axes[made.group_name] = (
-                        "pipeline" if axis == "copies" else axis
-                    )
+                    self.axes[made.group_name] = "pipeline" if axis == "copies" else axis
 
     def make_parts(self, axis: Axis, count: int) -> dist.ProcessGroup:
         """This rank's part of an axis whose only group is divided among neighbours."""
@@ -191,9 +182,7 @@ class Groups:
         elif axis == "copies":
             half = range((last + 1) // 2)
             for p in half:
-                yield from (
-                    (p * plane + i, (last - p) * plane + i) for i in range(plane)
-                )
+                yield from ((p * plane + i, (last - p) * plane + i) for i in range(plane))
         elif axis == "embedding":
             yield from ((i, last * plane + i) for i in range(plane * (last > 0)))
             yield from ((i,) for i in range(plane * (last > 0), max(last, 1) * plane))

@@ -121,11 +121,7 @@ class Measured:
             "losses": list(self.losses),
             "ledger": [asdict(row) for row in self.ledger],
             **({"period": self.period} if self.period > 1 else {}),
-            **(
-                {"deaths": [death._asdict() for death in self.deaths]}
-                if self.deaths
-                else {}
-            ),
+            **({"deaths": [death._asdict() for death in self.deaths]} if self.deaths else {}),
             **({"steps_per_s": list(self.rates)} if self.rates else {}),
             **({"lost": self.lost} if self.lost else {}),
             **(
@@ -136,9 +132,7 @@ class Measured:
         }
 
 
-def measured_of(
-    plan: Plan, warm_up: int, answers: Sequence[Report | Death]
-) -> Measured:
+def measured_of(plan: Plan, warm_up: int, answers: Sequence[Report | Death]) -> Measured:
     """Measurement that the reports of all ranks add up to.
 
     Of hosts that serve devices only their times and what they sent count.
@@ -174,9 +168,7 @@ def measured_of(
         ledger=ledger_of(reports),
         flop=sum(report.flop for report in devices),
         parameters=sum(report.parameters for report in devices),
-        memory_peak_bytes=max(
-            each.allocated_peak or each.memory_peak for each in devices
-        ),
+        memory_peak_bytes=max(each.allocated_peak or each.memory_peak for each in devices),
         memory_reserved_bytes=max(each.reserved_peak or 0 for each in devices) or None,
         environment=devices[0].environment,
         parts=_parts([report.spans for report in devices], median(times)),
@@ -184,9 +176,7 @@ def measured_of(
         spans=tuple(report.spans for report in devices),
         period=plan.synchronization.cycle_steps,
         deaths=deaths,
-        rates=_rates([own.times for own in devices[:: devices_each(plan)]])
-        if is_apart
-        else (),
+        rates=_rates([own.times for own in devices[:: devices_each(plan)]]) if is_apart else (),
         staleness=staleness,
         lost=lost,
     )

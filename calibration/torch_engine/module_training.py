@@ -29,12 +29,7 @@ from rehearsal.calibration.torch_engine.recording import Recorder
 from rehearsal.calibration.torch_engine.splits.replicas import Copies, replicate
 from rehearsal.calibration.torch_engine.splits.step_end import gradient_norm, local_of
 from rehearsal.calibration.torch_engine.step_profile import profiled
-from rehearsal.calibration.torch_engine.task import (
-    TORCH_FORMATS,
-    Assignment,
-    Report,
-    Spans,
-)
+from rehearsal.calibration.torch_engine.task import TORCH_FORMATS, Assignment, Report, Spans
 from rehearsal.calibration.torch_engine.training import choose_device, measure
 from rehearsal.models.captured.file import parse
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
@@ -93,9 +88,7 @@ class ModuleTrainer:
         self._norm = 0.0
 
     def _placed(self, dtype: torch.dtype, tensor: torch.Tensor) -> torch.Tensor:
-        return tensor.to(
-            self._task.device, dtype if tensor.is_floating_point() else None
-        )
+        return tensor.to(self._task.device, dtype if tensor.is_floating_point() else None)
 
     def _wrapped(self, prepared: _Prepared) -> nn.Module:
         plan, module, blocks = self._task.plan, prepared.module, prepared.blocks
@@ -181,9 +174,7 @@ class ModuleTrainer:
     def close(self) -> None:
         """Nothing outlives a step."""
 
-    def report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: Spans
-    ) -> Report:
+    def report(self, recorder: Recorder, times: tuple[float, ...], spans: Spans) -> Report:
         """Report of the run, at its end."""
         return Report(
             calls=recorder.calls,
@@ -234,9 +225,7 @@ def _prepared(plan: Plan, target: str) -> _Prepared:
     trained = sum(module.get_parameter(name).numel() for name in names)
     paths = [segment.path for segment in trace.segments if segment.path]
     model = plan.build_model()
-    blocks = sum(
-        bool(each.recorded and each.recorded.is_block) for each in model.layers
-    )
+    blocks = sum(bool(each.recorded and each.recorded.is_block) for each in model.layers)
     for what, own, captured in (
         ("trained parameters", trained, model.parameters),
         ("block calls", len(paths), blocks),

@@ -56,9 +56,7 @@ def _measured(comparison: Comparison) -> Iterator[dict[str, Any]]:
             yield _event(_MEASURED, lane, span.name, span.begin, span.end)
 
 
-def _event(
-    process: int, lane: int, name: str, begin: Seconds, end: Seconds
-) -> dict[str, Any]:
+def _event(process: int, lane: int, name: str, begin: Seconds, end: Seconds) -> dict[str, Any]:
     return {
         "name": name,
         "ph": "X",

@@ -154,9 +154,7 @@ KEYS: Mapping[str, Treatment] = {
     "model.double_quantization": Refused("weight quantization"),
     "model.kernels": Removed(_eager, "the model runs on PyTorch's eager kernels"),
     "model.fused_loss": Removed(_if_set(value=False), "the loss is not fused"),
-    "model.loss_chunks": Removed(
-        _loss_chunks, "the loss is chunked only without TP, PP and fp16"
-    ),
+    "model.loss_chunks": Removed(_loss_chunks, "the loss is chunked only without TP, PP and fp16"),
     "model.loss_metrics": Removed(_if_set(0), "no metrics are computed"),
     "model.padding_mask": Removed(_no_padding_mask, "samples have no padding"),
     "training.framework": Removed("torch", "the run uses native PyTorch"),
@@ -196,15 +194,11 @@ KEYS: Mapping[str, Treatment] = {
     "parallelism.overlap_tensor": Removed(False, _NO_TP_OVERLAP),
     "parallelism.async_tensor": Removed(False, _NO_TP_OVERLAP),
     "parallelism.expert_imbalance": Removed(1.0, "routing is balanced"),
-    "parallelism.overlap_sends": Removed(
-        _if_set(value=True), "pipeline sends are asynchronous"
-    ),
+    "parallelism.overlap_sends": Removed(_if_set(value=True), "pipeline sends are asynchronous"),
     "parallelism.scatter_sends": Removed(
         _if_set(value=False), "each TP rank sends the full activation"
     ),
-    "parallelism.overlap_passes": Removed(
-        _overlapped_passes, "passes run one after the other"
-    ),
+    "parallelism.overlap_passes": Removed(_overlapped_passes, "passes run one after the other"),
     **_all(
         "training",
         """library precision fraction gradient_precision parameter_precision
@@ -224,9 +218,7 @@ KEYS: Mapping[str, Treatment] = {
     "training.loss_copies": Removed(1, "eager kernels already count their copies"),
     "training.convolution": Removed("auto", "PyTorch selects the algorithm"),
     "training.channels_last": Removed(
-        lambda plan, given: (
-            False if plan.build_model().family == "convolutional" else given
-        ),
+        lambda plan, given: False if plan.build_model().family == "convolutional" else given,
         "activations are NCHW",
     ),
     "training.fused_accumulation": Removed(False, "autograd accumulates gradients"),
@@ -263,8 +255,7 @@ class Change(NamedTuple):
     def __str__(self) -> str:
         """One line for a report."""
         planned, used = (
-            "default" if value is None else toml_value(value)
-            for value in (self.planned, self.used)
+            "default" if value is None else toml_value(value) for value in (self.planned, self.used)
         )
         reason = f" ({self.reason})" if self.reason else ""
         return f"{self.key}: {planned} → {used}{reason}"

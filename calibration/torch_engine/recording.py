@@ -79,10 +79,7 @@ class Recorder(TorchDispatchMode):
     """
 
     def __init__(
-        self,
-        axes: Mapping[str, Axis],
-        carriers: Collection[str] = (),
-        served: Collection[str] = (),
+        self, axes: Mapping[str, Axis], carriers: Collection[str] = (), served: Collection[str] = ()
     ) -> None:
         super().__init__()
         self.axes, self.carriers, self.served = axes, carriers, served
@@ -92,9 +89,7 @@ class Recorder(TorchDispatchMode):
         self.peak: Bytes = 0
         self._thread = get_ident()
         self._sizes: dict[int, Bytes] = {}
-        self._calls: dict[tuple[str, Axis, int], list[int | Fraction]] = defaultdict(
-            list
-        )
+        self._calls: dict[tuple[str, Axis, int], list[int | Fraction]] = defaultdict(list)
 
     def hold(self, tensors: Any) -> None:
         """Count tensors that were there before."""
@@ -106,14 +101,11 @@ class Recorder(TorchDispatchMode):
     def calls(self) -> tuple[Calls, ...]:
         """What this rank took part in sending."""
         return tuple(
-            Calls(*key, sum(sizes), len(sizes))
-            for key, sizes in sorted(self._calls.items())
+            Calls(*key, sum(sizes), len(sizes)) for key, sizes in sorted(self._calls.items())
         )
 
     @override
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: Any = (), kwargs: Any = None
-    ) -> Any:
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         """Record one operation and run it."""
         if any(issubclass(kind, DTensor) for kind in types):
             return NotImplemented  # it comes again, in terms of local tensors
@@ -147,9 +139,7 @@ class Recorder(TorchDispatchMode):
             # A storage that is new here was there all along, as DDP's buckets are.
             self.peak = peak + max(self.live - live, 0)
 
-    def _record(
-        self, name: str, func: Any, args: Any, kwargs: Any, result: Any
-    ) -> None:
+    def _record(self, name: str, func: Any, args: Any, kwargs: Any, result: Any) -> None:
         names = [argument.name for argument in func._schema.arguments]  # noqa: SLF001 - no other way
         values = {**dict(zip(names, args, strict=False)), **kwargs}
         if name in _SERVED and _group(values).group_name in self.served:
@@ -168,8 +158,7 @@ class Recorder(TorchDispatchMode):
         axis = self.axes.get(group.group_name)
         if axis is None:
             raise RunError(
-                f"{name} ran in a process group that belongs to no parallelism"
-                " dimension"
+                f"{name} ran in a process group that belongs to no parallelism dimension"
             )
         message = tree_leaves(values[part] if part else result)
         size = sum(tensor.nbytes for tensor in message)
@@ -178,9 +167,7 @@ class Recorder(TorchDispatchMode):
         members = 1 if pattern == "send" else group.size()
         self.count(pattern, axis, members, size)
 
-    def count(
-        self, pattern: str, axis: Axis, members: int, size: int | Fraction
-    ) -> None:
+    def count(self, pattern: str, axis: Axis, members: int, size: int | Fraction) -> None:
         """Count a message, such as one that is made of many sends.
 
         Args:

@@ -18,10 +18,7 @@ from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.lowering.replicas.state_owners import has_owners
 from rehearsal.simulator.lowering.replicas.states import kept_precision
-from rehearsal.simulator.planning.layer_settings import (
-    layer_settings,
-    layers_by_neurons,
-)
+from rehearsal.simulator.planning.layer_settings import layer_settings, layers_by_neurons
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 
@@ -72,22 +69,16 @@ def _faults(plan: Plan) -> Iterator[Fault]:
     is_again = any(layer_settings(mesh, layer).recompute == "full" for layer in layers)
     if is_again and mesh.pipeline > 1 and SCHEDULES[mesh.schedule].has_parts:
         problem = (
-            "with a split backward pass, PyTorch would recompute a layer for each"
-            " weight gradient"
+            "with a split backward pass, PyTorch would recompute a layer for each weight gradient"
         )
-        remedy = (
-            'set recompute = "none", or use a schedule that does not split the'
-            " backward pass"
-        )
+        remedy = 'set recompute = "none", or use a schedule that does not split the backward pass'
         yield Fault("parallelism.recompute", problem, remedy)
     is_one = mesh.tensor * mesh.pipeline * mesh.expert == 1
     is_whole = is_one and not mesh.zero and not is_served(plan)
     has_neurons = bool(layers_by_neurons(mesh, plan.build_model()))
     is_whole |= plan.synchronization.has_central_servers  # which run the optimizer
     if plan.training.optimizer == "lbfgs" and (has_neurons or not is_whole):
-        problem = (
-            "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
-        )
+        problem = "PyTorch's L-BFGS needs the full gradient, but each rank holds only a shard"
         yield Fault("training.optimizer", problem, "choose another optimizer")
 
 
@@ -97,9 +88,7 @@ def _server_faults(plan: Plan) -> Iterator[Fault]:
         return
     mesh, key = plan.parallelism, "synchronization.scheme"
     if mesh.tensor * mesh.context * mesh.pipeline > 1:
-        problem = (
-            f"a parameter server with tensor, context or pipeline parallelism {_BEYOND}"
-        )
+        problem = f"a parameter server with tensor, context or pipeline parallelism {_BEYOND}"
         names = ("tensor", "context", "pipeline")
         keys = tuple(f"parallelism.{name}" for name in names)
         yield Fault(key, problem, "set these degrees to 1", involves=keys)
@@ -145,9 +134,7 @@ def _fixed_point_faults(plan: Plan) -> Iterator[Fault]:
         "training.parameter_precision": kept_precision(plan) != training.precision,
     }
     for key in (key for key, is_there in others.items() if is_there):
-        yield Fault(
-            key, f"this setting with {training.precision} {_BEYOND}", "remove it"
-        )
+        yield Fault(key, f"this setting with {training.precision} {_BEYOND}", "remove it")
 
 
 def _model_faults(plan: Plan) -> Iterator[Fault]:
@@ -188,17 +175,14 @@ def _token_faults(plan: Plan) -> Iterator[Fault]:
         read = {name for names in layer.reads.values() for name in names}
         if read & {FIRST_TOKEN, LAST_TOKEN} and (mesh.sequence or mesh.context > 1):
             key = "parallelism.sequence" if mesh.sequence else "parallelism.context"
-            problem = (
-                f"layer '{layer.name}' reads a single token; sharding its sequence "
-            )
+            problem = f"layer '{layer.name}' reads a single token; sharding its sequence "
             remedy = f"set it to {'false' if mesh.sequence else 1}"
             yield Fault(key, problem + _BEYOND, remedy)
     if mesh.sequence and mesh.context > 1:
         for index, rule in enumerate(mesh.layers):
             if rule.context:
                 problem = (
-                    "a per-layer context setting combined with sequence parallelism "
-                    f"{_BEYOND}"
+                    f"a per-layer context setting combined with sequence parallelism {_BEYOND}"
                 )
                 key = f"parallelism.layers[{index}].context"
                 yield Fault(key, problem, "set sequence = false, or remove the key")
@@ -228,10 +212,7 @@ def _tensor_faults(plan: Plan) -> Iterator[Fault]:
                 yield Fault("parallelism.tensor", f"{problem}{_BEYOND}", "set it to 1")
                 return
             if isinstance(heads, HeadGains) and tensor > 1 and not mesh.sequence:
-                problem = (
-                    f"QK norm on {tensor} tensor-parallel ranks without sequence"
-                    " parallelism "
-                )
+                problem = f"QK norm on {tensor} tensor-parallel ranks without sequence parallelism "
                 remedy = "set it to true, or set tensor = 1"
                 yield Fault("parallelism.sequence", problem + _BEYOND, remedy)
                 return
@@ -239,13 +220,8 @@ def _tensor_faults(plan: Plan) -> Iterator[Fault]:
                 continue
             groups = before.columns // ((heads.per_group + 2) * heads.width)
             if groups % tensor:
-                problem = (
-                    f"replicating {groups} KV heads across {tensor} tensor-parallel"
-                    " ranks "
-                )
-                yield Fault(
-                    "parallelism.tensor", problem + _BEYOND, f"set it to {groups}"
-                )
+                problem = f"replicating {groups} KV heads across {tensor} tensor-parallel ranks "
+                yield Fault("parallelism.tensor", problem + _BEYOND, f"set it to {groups}")
                 return
 
 
@@ -258,8 +234,7 @@ def _layer_state_faults(plan: Plan) -> Iterator[Fault]:
         key = f"parallelism.layers[{index}].zero"
         if mesh.zero < 3 or rule.zero or mesh.pipeline * mesh.expert > 1:
             problem = (
-                f"a layer at ZeRO stage {rule.zero} in a plan with zero = {mesh.zero}"
-                f" {_BEYOND}"
+                f"a layer at ZeRO stage {rule.zero} in a plan with zero = {mesh.zero} {_BEYOND}"
             )
             remedy = (
                 "real runs support only stage-0 layers under zero = 3, without"
@@ -267,9 +242,7 @@ def _layer_state_faults(plan: Plan) -> Iterator[Fault]:
             )
             yield Fault(key, problem, remedy)
         elif training.precision not in {"tf32", kept_precision(plan)}:
-            problem = (
-                f"mixing unsharded {kept_precision(plan)} parameters with sharded ones"
-            )
+            problem = f"mixing unsharded {kept_precision(plan)} parameters with sharded ones"
             problem += f" that are all-gathered in {training.precision} {_BEYOND}"
             yield Fault(key, problem, 'set precision = "fp32"')
 
@@ -281,9 +254,7 @@ def _state_faults(plan: Plan) -> Iterator[Fault]:
     is_in_buckets = mesh.zero == 2 or (mesh.zero == 1 and mesh.overlap_gather)
     is_in_buckets = is_in_buckets and mesh.replicas > 1
     if is_in_buckets and mesh.pipeline * mesh.expert > 1:
-        problem = (
-            f"bucketed gradient sharding with pipeline or expert parallelism {_BEYOND}"
-        )
+        problem = f"bucketed gradient sharding with pipeline or expert parallelism {_BEYOND}"
         remedy = "set zero = 1"
         yield Fault("parallelism.zero", problem, remedy)
     if is_in_buckets and mesh.shard == 1:
@@ -302,15 +273,12 @@ def _divided_pipeline_faults(plan: Plan) -> Iterator[Fault]:
     is_dropped = mesh.reshard or any(rule.reshard for rule in mesh.layers)
     if is_dropped and SCHEDULES[mesh.schedule].has_parts:
         problem = (
-            "PyTorch cannot compute deferred weight gradients after the parameters"
-            " are resharded"
+            "PyTorch cannot compute deferred weight gradients after the parameters are resharded"
         )
         yield Fault("parallelism.reshard", problem, "set it to false")
     is_tied = any(layer.tied_to is not None for layer in plan.build_model().layers)
     if is_tied and set(mesh.placement[0]) & set(mesh.placement[-1]):
-        problem = (
-            "two stages on one rank share tied embeddings, which FSDP would shard twice"
-        )
+        problem = "two stages on one rank share tied embeddings, which FSDP would shard twice"
         yield Fault("parallelism.zero", problem, "set zero = 0 or 1")
 
 

@@ -24,11 +24,7 @@ def is_balanced(plan: Plan) -> bool:
         for operator in layer.operators
         if isinstance(operator, Elementwise) and isinstance(operator.function, Routing)
     }
-    return all(
-        _is_even(places, routing)
-        for routing in routings
-        for places in _places(plan, model)
-    )
+    return all(_is_even(places, routing) for routing in routings for places in _places(plan, model))
 
 
 def _places(plan: Plan, model: Model) -> Iterator[list[int]]:
@@ -44,9 +40,7 @@ def _places(plan: Plan, model: Model) -> Iterator[list[int]]:
         tokens_of_rank = cut[rank] + (cut[-1 - rank] if pieces > context else [])
         for part in range(parts):
             yield tokens_of_rank[
-                part * len(tokens_of_rank) // parts : (part + 1)
-                * len(tokens_of_rank)
-                // parts
+                part * len(tokens_of_rank) // parts : (part + 1) * len(tokens_of_rank) // parts
             ]
 
 

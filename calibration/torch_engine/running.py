@@ -18,26 +18,14 @@ from rehearsal.calibration.torch_engine.apart.plans import (
     own_plan,
     spared,
 )
-from rehearsal.calibration.torch_engine.apart.timing import (
-    step_paces,
-    unlike_periods,
-)
+from rehearsal.calibration.torch_engine.apart.timing import step_paces, unlike_periods
 from rehearsal.calibration.torch_engine.data.choosing import samples_of
 from rehearsal.calibration.torch_engine.device_limits import refuse_device
 from rehearsal.calibration.torch_engine.errors import UnrunnableError, require_torch
-from rehearsal.calibration.torch_engine.launched_runs import (
-    rank_order,
-    require_shared_files,
-)
+from rehearsal.calibration.torch_engine.launched_runs import rank_order, require_shared_files
 from rehearsal.calibration.torch_engine.measurement import Measured, measured_of
-from rehearsal.calibration.torch_engine.module_plans import (
-    absolute_target,
-    refuse_module,
-)
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (
-    num_processes,
-    places_of,
-)
+from rehearsal.calibration.torch_engine.module_plans import absolute_target, refuse_module
+from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes, places_of
 from rehearsal.calibration.torch_engine.plan_keys import as_run, removed_keys
 from rehearsal.calibration.torch_engine.processes.gpus import (
     Backend,
@@ -51,21 +39,11 @@ from rehearsal.calibration.torch_engine.processes.resources import (
     free_memory,
     require_room,
 )
-from rehearsal.calibration.torch_engine.processes.slots import (
-    host_slots,
-    in_hosts,
-    slots,
-)
+from rehearsal.calibration.torch_engine.processes.slots import host_slots, in_hosts, slots
 from rehearsal.calibration.torch_engine.processes.torchrun import LaunchedWorld
 from rehearsal.calibration.torch_engine.processes.world import Limits, World
 from rehearsal.calibration.torch_engine.refusals import refuse
-from rehearsal.calibration.torch_engine.task import (
-    DROPOUT,
-    Device,
-    Report,
-    assign,
-    num_steps,
-)
+from rehearsal.calibration.torch_engine.task import DROPOUT, Device, Report, assign, num_steps
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.rules.network import num_network_nodes
 from rehearsal.simulator.prediction.defaults import with_micro_batches
@@ -149,10 +127,7 @@ def run(plan: Plan, options: Options = Options()) -> Measured:
 
 def _real(plan: Plan, options: Options) -> Measured:
     """Run a plan whose removed keys are replaced and whose defaults are chosen."""
-    is_apart, is_timed = (
-        plan.synchronization.spec.is_relaxed,
-        options.compute == "timed",
-    )
+    is_apart, is_timed = (plan.synchronization.spec.is_relaxed, options.compute == "timed")
     refuse_module(plan, options.module)
     refuse(plan, is_timed=is_timed)
     plan = as_processes(plan)
@@ -214,11 +189,7 @@ def _join(plan: Plan, options: Options) -> tuple[LaunchedWorld | None, list[int]
 
 
 def _checked_backend(
-    job: Job,
-    plan: Plan,
-    options: Options,
-    world: LaunchedWorld | None,
-    order: list[int],
+    job: Job, plan: Plan, options: Options, world: LaunchedWorld | None, order: list[int]
 ) -> str:
     """Backend of the run, once it is clear that the devices hold its ranks."""
     if options.device != "cuda":

@@ -19,9 +19,7 @@ from rehearsal.calibration.torch_engine.compression.reductions import Reduction
 from rehearsal.calibration.torch_engine.fixed_point import FixedPoint, fixed_sum
 from rehearsal.calibration.torch_engine.groups import Groups, has_copies
 from rehearsal.calibration.torch_engine.splits.buckets import Buckets, in_buckets
-from rehearsal.calibration.torch_engine.splits.gradient_transport import (
-    GradientTransport,
-)
+from rehearsal.calibration.torch_engine.splits.gradient_transport import GradientTransport
 from rehearsal.calibration.torch_engine.splits.replicas import Copies
 from rehearsal.calibration.torch_engine.splits.step_end import sum_copies, sum_gradients
 from rehearsal.calibration.torch_engine.task import Assignment
@@ -78,9 +76,7 @@ class Sums:
 
         A table of two stages of this rank has its own only at the end of all.
         """
-        stages = [
-            {id(p) for p in stage.part.parameters()} for stage in self.local.stages
-        ]
+        stages = [{id(p) for p in stage.part.parameters()} for stage in self.local.stages]
         if not self._is_early or sum(map(len, stages)) > len(set().union(*stages)):
             return {}
         return {number: stage.launch for number, stage in self.buckets.items()}
@@ -94,9 +90,7 @@ class Sums:
             if self.local.neurons is not None:
                 apart |= set(map(id, self.local.neurons.parameters()))
             dense = [
-                parameter
-                for parameter in self.parameters.values()
-                if id(parameter) not in apart
+                parameter for parameter in self.parameters.values() if id(parameter) not in apart
             ]
             sum_gradients(dense, self._copies, self.dtype, mesh.replicas)
         for layer in self.local.undivided:
@@ -122,9 +116,7 @@ class Sums:
         plan, mesh = self.plan, self.plan.parallelism
         left = set(map(id, self.local.experts))
         kept = kept_precision(plan)  # fixed-point words are emulated in a wider dtype
-        size = (
-            plan.synchronization.bucket * FORMATS[kept].itemsize / element_bytes(kept)
-        )
+        size = plan.synchronization.bucket * FORMATS[kept].itemsize / element_bytes(kept)
         buckets = {}
         for stage in self.local.stages:
             buckets[stage.number] = self._buckets_of(in_buckets(stage.part, size, left))
@@ -150,12 +142,9 @@ class Sums:
             copies = Copies(self.groups.group("expert-data"))
         of_stages = [experts]
         if self.plan.synchronization.overlap:
-            stages = [
-                set(map(id, expert.part.parameters())) for expert in self.local.stages
-            ]
+            stages = [set(map(id, expert.part.parameters())) for expert in self.local.stages]
             of_stages = [
-                [expert for expert in experts if id(expert) in of_stage]
-                for of_stage in stages
+                [expert for expert in experts if id(expert) in of_stage] for of_stage in stages
             ]
         for of_stage in filter(None, of_stages):
             sum_gradients(of_stage, copies, self.dtype, mesh.replicas)

@@ -208,10 +208,6 @@ def sums_of(job: Job) -> Iterator[Arrangement]:
         message = sent.message
         if (message.pattern, message.axis) == ("all-reduce", "data"):
             arrangement = builder.arrangement(sent)
-            ranks = (
-                [rank for group in arrangement.groups for rank in group]
-                if arrangement
-                else []
-            )
+            ranks = [rank for group in arrangement.groups for rank in group] if arrangement else []
             if arrangement and len(set(ranks)) == len(ranks) > 1:
                 yield arrangement

@@ -30,8 +30,7 @@ def report(measured: Measured) -> str:
         *environment_lines(measured),
     ]
     lines += [
-        f"  rank {death.rank} {death.how}; the other ranks continued"
-        for death in measured.deaths
+        f"  rank {death.rank} {death.how}; the other ranks continued" for death in measured.deaths
     ]
     if measured.parts:
         for name, value in measured.parts._asdict().items():
@@ -50,8 +49,7 @@ def report(measured: Measured) -> str:
     lines += change_lines(measured.changes, "the run")
     lines.append(f"communication per {f'{period} steps' if period > 1 else 'step'}")
     lines += [
-        f"  {row.op:<20}{row.axis:<14}{row.count:>6}"
-        f"{format_quantity(row.bytes, 'B'):>12}"
+        f"  {row.op:<20}{row.axis:<14}{row.count:>6}{format_quantity(row.bytes, 'B'):>12}"
         for row in measured.ledger
     ]
     return "\n".join(lines)

@@ -28,22 +28,14 @@ from rehearsal.calibration.torch_engine.fixed_point import (
     round_updates,
 )
 from rehearsal.calibration.torch_engine.groups import Groups, wanted_axes
-from rehearsal.calibration.torch_engine.mixed_precision import (
-    LossScale,
-    optimizer_tensors,
-)
-from rehearsal.calibration.torch_engine.optimizers import (
-    make_optimizer,
-    optimizer_kind,
-)
+from rehearsal.calibration.torch_engine.mixed_precision import LossScale, optimizer_tensors
+from rehearsal.calibration.torch_engine.optimizers import make_optimizer, optimizer_kind
 from rehearsal.calibration.torch_engine.parameter_servers.host import Host
 from rehearsal.calibration.torch_engine.parameter_servers.worker import Worker
 from rehearsal.calibration.torch_engine.passes import make_passes
 from rehearsal.calibration.torch_engine.processes.rank import Member
 from rehearsal.calibration.torch_engine.recording import Recorder, Sender
-from rehearsal.calibration.torch_engine.splits.gradient_transport import (
-    GradientTransport,
-)
+from rehearsal.calibration.torch_engine.splits.gradient_transport import GradientTransport
 from rehearsal.calibration.torch_engine.splits.sample_slices import SampleSlices
 from rehearsal.calibration.torch_engine.splits.step_end import gradient_norm, local_of
 from rehearsal.calibration.torch_engine.splits.without_pipeline import Loss
@@ -52,10 +44,7 @@ from rehearsal.calibration.torch_engine.splits.zero2 import Divided
 from rehearsal.calibration.torch_engine.step_profile import profiled
 from rehearsal.calibration.torch_engine.summing import Sums, has_parts
 from rehearsal.calibration.torch_engine.task import Assignment, Report, Spans
-from rehearsal.calibration.torch_engine.trained_parameters import (
-    counted,
-    trained_parameters,
-)
+from rehearsal.calibration.torch_engine.trained_parameters import counted, trained_parameters
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_served
 from rehearsal.simulator.planning.layer_settings import portion_rule
 from rehearsal.simulator.primitives.workload import Axis
@@ -175,11 +164,7 @@ class Trainer:
         self.losses: list[float] = []
         self.norm = 0.0
         self._run = make_passes(
-            task,
-            self.groups,
-            self.local,
-            self.portions or self.loss,
-            self.sums.launches(),
+            task, self.groups, self.local, self.portions or self.loss, self.sums.launches()
         )
 
     def ready(self, number: int) -> Callable[[], None]:
@@ -266,16 +251,12 @@ class Trainer:
         if self.transport is not None:
             self.transport.close()
 
-    def report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: Spans
-    ) -> Report:
+    def report(self, recorder: Recorder, times: tuple[float, ...], spans: Spans) -> Report:
         """Report of the run, at its end."""
         for parameter in (self.served, self.divided):
             if parameter is not None:
                 parameter.settle()
-        held = sum(
-            local_of(parameter).numel() for parameter in self.parameters.values()
-        )
+        held = sum(local_of(parameter).numel() for parameter in self.parameters.values())
         return Report(
             calls=recorder.calls,
             carried=recorder.carried,
@@ -298,9 +279,7 @@ class Trainer:
         early = self._neurons() if is_early else []
         left_out = {id(parameter) for parameter in early}
         parameters = [
-            parameter
-            for parameter in self.parameters.values()
-            if id(parameter) not in left_out
+            parameter for parameter in self.parameters.values() if id(parameter) not in left_out
         ]
         mesh = self.plan.parallelism
         if mesh.zero != 1 or mesh.shard == 1:

@@ -22,13 +22,10 @@ Unequal = list[tuple[LedgerRow | None, LedgerRow | None]]
 """Ledger rows that differ: predicted and measured, None where one is missing."""
 
 
-def unequal_rows(
-    predicted: Iterable[LedgerRow], measured: Iterable[LedgerRow]
-) -> Unequal:
+def unequal_rows(predicted: Iterable[LedgerRow], measured: Iterable[LedgerRow]) -> Unequal:
     """The rows in which two ledgers differ."""
     ours, theirs = (
-        {(row.op, row.axis): row for row in ledger if row.count}
-        for ledger in (predicted, measured)
+        {(row.op, row.axis): row for row in ledger if row.count} for ledger in (predicted, measured)
     )
     pairs = ((ours.get(key), theirs.get(key)) for key in sorted({*ours, *theirs}))
     return [pair for pair in pairs if pair[0] != pair[1]]
@@ -98,11 +95,7 @@ class Comparison:
         if run is None:
             return {}
         keys = run.plan.synchronization
-        rows = (
-            row
-            for row in self.measured.ledger
-            if row.op in keys.spec.variable_messages(keys)
-        )
+        rows = (row for row in self.measured.ledger if row.op in keys.spec.variable_messages(keys))
         steps = float(self.measured.period)
         if keys.portions:
             steps *= keys.portions / run.workers.count
@@ -157,9 +150,7 @@ def _messages(predicted: Result) -> Iterable[LedgerRow]:
 def compare(name: str, plan: Plan, options: Options) -> Comparison:
     """Predict a plan, then run it."""
     is_real = options.compute == "real" or plan.synchronization.spec.is_relaxed
-    predicted = simulate(
-        as_run(plan) if is_real else plan, is_folded=is_real, seed=options.seed
-    )
+    predicted = simulate(as_run(plan) if is_real else plan, is_folded=is_real, seed=options.seed)
     return Comparison(name, predicted, run(plan, options))
 
 
@@ -241,14 +232,10 @@ def _table(comparison: Comparison) -> str:
         name = row.name.removesuffix("_s").replace("_", " ")
         if row.name == "samples_per_s":
             name = "samples/s"
-        figures = (
-            f"{_said(row.predicted, row.unit):>14}{_said(row.measured, row.unit):>14}"
-        )
+        figures = f"{_said(row.predicted, row.unit):>14}{_said(row.measured, row.unit):>14}"
         lines.append(f"{name:<24}{figures}{_percent(row.error):>10}")
     both = (comparison.predicted.interval_s, comparison.measured.interval_s)
-    spans = [
-        " … ".join(format_quantity(end, "s") for end in interval) for interval in both
-    ]
+    spans = [" … ".join(format_quantity(end, "s") for end in interval) for interval in both]
     num_steps = len(comparison.measured.times) * comparison.measured.period
     worth = "90 % interval" if comparison.predicted.is_interval_measured else "assumed"
     lines += [

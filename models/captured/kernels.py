@@ -34,9 +34,7 @@ GROUPED_GEMM = "_grouped_mm"
 ATTENTION = frozenset({"attention", "_scaled_dot_product_flash_attention_for_cpu"})
 ATTENTION_BACKWARD = frozenset(f"{name}_backward" for name in ATTENTION)
 _WITH_FLOP = re.compile(r"(convolution|recurrence)(_backward)?")
-_NO_KERNEL = re.compile(
-    r"(new_)?empty.*|_local_scalar_dense|promote_types|_?is_\w+|_assert.*"
-)
+_NO_KERNEL = re.compile(r"(new_)?empty.*|_local_scalar_dense|promote_types|_?is_\w+|_assert.*")
 _FILLS = re.compile(r"(new_)?(zeros?|ones|full|fill|rand[a-z]*|arange)(_like|_)?")
 _LOOKUPS = re.compile(r"embedding|index|index_select|gather|nll_loss(2d)?_forward")
 _MAPS = re.compile(r".*(batch_norm|pool|upsample).*")
@@ -92,9 +90,7 @@ class Kernel:
     def has_flop(self) -> bool:
         """Whether it is a GEMM, a convolution, attention or a recurrence."""
         named = (GEMMS, ATTENTION, ATTENTION_BACKWARD, {GROUPED_GEMM})
-        return any(self.op in each for each in named) or bool(
-            _WITH_FLOP.fullmatch(self.op)
-        )
+        return any(self.op in each for each in named) or bool(_WITH_FLOP.fullmatch(self.op))
 
     @property
     def is_launched(self) -> bool:
@@ -158,9 +154,7 @@ class Kernel:
             ),
         )
 
-    def _attention(
-        self, name: str, share: Share, shapes: list[list[float]], scale: float
-    ) -> Work:
+    def _attention(self, name: str, share: Share, shapes: list[list[float]], scale: float) -> Work:
         is_backward = self.op in ATTENTION_BACKWARD
         (batch, heads, rows, width), key, value = shapes[is_backward:][:3]
         is_causal = bool(self.options.get("is_causal"))
@@ -218,9 +212,7 @@ class Kernel:
             for direction in directions
         )
 
-    def _recurrence(
-        self, name: str, share: Share, shapes: list[list[float]]
-    ) -> tuple[Work, ...]:
+    def _recurrence(self, name: str, share: Share, shapes: list[list[float]]) -> tuple[Work, ...]:
         """A GEMM and a fused cell per time step; one weight-gradient GEMM for all."""
         (steps, batch, _), (gates, hidden) = shapes[:2]
 

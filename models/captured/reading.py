@@ -35,9 +35,7 @@ _MALFORMED = (ArithmeticError, AttributeError, LookupError, TypeError, ValueErro
 _MAX_COUNT = 10**13
 
 
-def captured_model(
-    text: str, source: str, precision: Precision, length: int | None
-) -> Model:
+def captured_model(text: str, source: str, precision: Precision, length: int | None) -> Model:
     """Model of a capture file.
 
     Args:
@@ -78,8 +76,7 @@ def _model(content: Json, precision: Precision, length: int) -> Model:
         reason = content["failed"].get(precision, "it was not requested")
         wanted, precision = precision, next(iter(traces))
         notes.append(
-            f"has no {wanted} trace ({reason}), so activations and kernels are those"
-            f" of {precision}"
+            f"has no {wanted} trace ({reason}), so activations and kernels are those of {precision}"
         )
     trace = traces[precision]
     if not 3 <= len(trace["order"]) <= MAX_LAYERS:
@@ -170,17 +167,12 @@ class _Reader:
             ),
         )
 
-    def _operators(
-        self, records: Sequence[Json], unclaimed: dict[str, Json]
-    ) -> Iterator[Operator]:
+    def _operators(self, records: Sequence[Json], unclaimed: dict[str, Json]) -> Iterator[Operator]:
         """Operators in forward order; neighbouring plain calls are joined."""
         for (name, split, is_core, _), run in groupby(records, _joining):
             group = list(run)
             first = group[0]
-            saved = sum(
-                (self._size(each["bytes"]) for op in group for each in op["saved"]),
-                Size(),
-            )
+            saved = sum((self._size(each["bytes"]) for op in group for each in op["saved"]), Size())
             forward = [each for op in group for each in op["forward"]]
             backward = [each for op in reversed(group) for each in op["backward"]]
             typed: list[Operator] = []
@@ -249,9 +241,7 @@ class _Reader:
         dispatch = CapturedExchange("dispatch", "dispatch", *exchanged)
         return [dispatch, gemm] if record["is_first"] else [gemm]
 
-    def _calls(
-        self, records: Sequence[Json], split: Split
-    ) -> tuple[Traffic | Kernel, ...]:
+    def _calls(self, records: Sequence[Json], split: Split) -> tuple[Traffic | Kernel, ...]:
         """Calls with FLOP one by one, and the others summed by kind."""
         calls: list[Traffic | Kernel] = []
         summed: dict[tuple[str, str], Traffic] = {}
@@ -281,9 +271,7 @@ class _Reader:
             for side in ("inputs", "outputs")
         )
         name = str(record["op"])
-        if name.startswith("recurrence") and (
-            inputs[0].shape[0].at(_ONE_SAMPLE) > MAX_STEPS
-        ):
+        if name.startswith("recurrence") and (inputs[0].shape[0].at(_ONE_SAMPLE) > MAX_STEPS):
             raise ValueError(f"a recurrence has more than {MAX_STEPS} time steps")
         count = self._size(record.get("count", 1))
         options = record.get("options", {})

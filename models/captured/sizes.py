@@ -82,18 +82,14 @@ class Size:
     def sharded(self, *, by_tensor: bool, by_expert: bool = False) -> Size:
         """One rank's part: by TP, or else by SP for terms that grow with the batch."""
         return Size.of(
-            (
-                (b, s, int(by_tensor), int(b > 0 and not by_tensor), int(by_expert)),
-                value,
-            )
+            ((b, s, int(by_tensor), int(b > 0 and not by_tensor), int(by_expert)), value)
             for (b, s, *_), value in self.terms
         )
 
     def with_length(self, length: int) -> Size:
         """The size at one sequence length."""
         return Size.of(
-            ((b, 0, tp, sp, ep), value * length**s)
-            for (b, s, tp, sp, ep), value in self.terms
+            ((b, 0, tp, sp, ep), value * length**s) for (b, s, tp, sp, ep), value in self.terms
         )
 
     def at(self, share: Share) -> float:

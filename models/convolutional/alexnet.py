@@ -44,9 +44,6 @@ def alexnet(image: int = 224, thinning: int = 1) -> Model:
     path = end("conv5", path.relu("relu5").max_pool("pool5", 3, stride=2))
     path = path.dropout("drop6", keeps_input=False)
     path = end("fc6", path.linear("fc6", thinned(4096, thinning)).relu("relu6"))
-    path = end(
-        "fc7",
-        path.dropout("drop7").linear("fc7", thinned(4096, thinning)).relu("relu7"),
-    )
+    path = end("fc7", path.dropout("drop7").linear("fc7", thinned(4096, thinning)).relu("relu7"))
     end("fc8", path.linear("fc8", 1000).loss())
     return Model("alexnet", tuple(layers), 1)

@@ -128,9 +128,7 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
         raise ValueError(f"layers: {num_layers} is not a multiple of 3")
     channels = num_filters // 4
     stem = Path(IMAGE).relu("relu")
-    stem = stem.conv(
-        "conv", channels, 3, stride=2, padding=1, needs_input_gradient=False
-    )
+    stem = stem.conv("conv", channels, 3, stride=2, padding=1, needs_input_gradient=False)
     stem = stem.norm("norm")
     layers = [stem.layer("stem 1")]
     inputs = Inputs(stem.maps, stem.maps, is_reduced=False, is_stem=True)
@@ -142,9 +140,7 @@ def amoebanet_d(num_layers: int, num_filters: int) -> Model:
             built[key] = _cell(name, inputs, channels, is_reduction=is_reduction)
         layer, inputs = built[key]
         layers.append(layer)
-    head = Path(inputs.last).average_pool(
-        "average", inputs.last.height, keeps_input=True
-    )
+    head = Path(inputs.last).average_pool("average", inputs.last.height, keeps_input=True)
     classify = head.linear("fc", _CLASSES).loss().layer("classify")
     layers.append(replace(classify, takes=1))
     return Model(f"amoebanet-d-{num_layers}-{num_filters}", tuple(layers), 1)
@@ -160,9 +156,7 @@ def _cells(num_normal: int) -> list[tuple[str, bool]]:
     return cells
 
 
-def _cell(
-    name: str, inputs: Inputs, channels: int, *, is_reduction: bool
-) -> tuple[Layer, Inputs]:
+def _cell(name: str, inputs: Inputs, channels: int, *, is_reduction: bool) -> tuple[Layer, Inputs]:
     """A cell as one layer, and what the next cell reads."""
     genotype = REDUCTION if is_reduction else NORMAL
     first = relu_conv_norm(Path(inputs.last), "narrow 1", channels)
@@ -192,11 +186,7 @@ def _cell(
             summed.append(path.end if side.operators else ends[state])
         outputs = sides[0].maps
         total = Elementwise(
-            f"state {number} sum",
-            6.0 * outputs.elements,
-            0.0,
-            launches=(1, 0),
-            function=Addition(),
+            f"state {number} sum", 6.0 * outputs.elements, 0.0, launches=(1, 0), function=Addition()
         )
         path = path.then(total, outputs, tuple(summed))
         states.append(outputs)
@@ -204,9 +194,7 @@ def _cell(
     joined = states[genotype.joined[-1]]
     output = Maps(len(genotype.joined) * channels, joined.height, joined.width)
     join = _join(output, genotype, states, inputs)
-    path = path.then(
-        join, output, tuple(ends[joined_state] for joined_state in genotype.joined)
-    )
+    path = path.then(join, output, tuple(ends[joined_state] for joined_state in genotype.joined))
     layer = replace(
         path.layer(name),
         output_elements=output.elements + inputs.last.elements,
@@ -227,9 +215,7 @@ def _second(inputs: Inputs, channels: int) -> Path:
     return path
 
 
-def _join(
-    output: Maps, genotype: Genotype, states: list[Maps], inputs: Inputs
-) -> Elementwise:
+def _join(output: Maps, genotype: Genotype, states: list[Maps], inputs: Inputs) -> Elementwise:
     """Concatenation, and all sums of gradients in the cell.
 
     Forward reads the joined states and writes them side by side. Backward takes views,
@@ -237,9 +223,7 @@ def _join(
     of every state, and of the cell's last input, which the next cell reads too (and
     this one twice, where it is both inputs).
     """
-    added = [
-        (genotype.num_readers(number) - 1, maps) for number, maps in enumerate(states)
-    ]
+    added = [(genotype.num_readers(number) - 1, maps) for number, maps in enumerate(states)]
     added = [(count, maps) for count, maps in added if count > 0]
     added.append((2 if inputs.is_stem else 1, inputs.last))
     return Elementwise(

@@ -30,9 +30,7 @@ _INSIDE: dict[str, tuple[tuple[int, int], ...]] = {
 POOLS = (MEAN_POOL, MAX_POOL)
 
 
-def operation(
-    name: str, maps: Maps, kind: str, stride: int, *, keeps_input: bool
-) -> Path:
+def operation(name: str, maps: Maps, kind: str, stride: int, *, keeps_input: bool) -> Path:
     """Operation `kind` on `maps`, which keeps their number of channels.
 
     Args:
@@ -48,9 +46,7 @@ def operation(
         assert stride == 1
         return path
     if kind == MEAN_POOL:
-        return path.average_pool(
-            name, 3, stride=stride, padding=1, keeps_input=keeps_input
-        )
+        return path.average_pool(name, 3, stride=stride, padding=1, keeps_input=keeps_input)
     if kind == MAX_POOL:
         return path.max_pool(name, 2, stride=stride, keeps_input=keeps_input)
     if kind == CONV_1X1:
@@ -63,12 +59,7 @@ def operation(
 
 
 def relu_conv_norm(
-    path: Path,
-    name: str,
-    channels: int,
-    kernel: tuple[int, int] = (1, 1),
-    *,
-    stride: int = 1,
+    path: Path, name: str, channels: int, kernel: tuple[int, int] = (1, 1), *, stride: int = 1
 ) -> Path:
     """The path and a ReLU, a convolution and a batch normalisation."""
     padding = (kernel[0] // 2, kernel[1] // 2)
@@ -110,9 +101,5 @@ def _shift(name: str, maps: Maps) -> Elementwise:
     """
     elements = maps.elements
     return Elementwise(
-        f"{name} shift",
-        4.0 * elements,
-        22.0 * elements,
-        launches=(1, 6),
-        function=Shift(),
+        f"{name} shift", 4.0 * elements, 22.0 * elements, launches=(1, 6), function=Shift()
     )

@@ -66,11 +66,7 @@ class Maps:
         height, width = (
             (size + 2 * pad - window + (step - 1) * is_ceiled) // step + 1
             for size, pad, window, step in zip(
-                (self.height, self.width),
-                pair(padding),
-                pair(kernel),
-                pair(stride),
-                strict=True,
+                (self.height, self.width), pair(padding), pair(kernel), pair(stride), strict=True
             )
         )
         if min(height, width) < 1:
@@ -78,9 +74,7 @@ class Maps:
                 f"image: a kernel of size {kernel} does not fit feature maps of"
                 f" {self.height} x {self.width}; use a larger image size"
             )
-        return replace(
-            self, channels=channels or self.channels, height=height, width=width
-        )
+        return replace(self, channels=channels or self.channels, height=height, width=width)
 
 
 def batch_norm(name: str, maps: Maps) -> Elementwise:
@@ -195,11 +189,7 @@ def residual(name: str, maps: Maps) -> Elementwise:
     """
     moved = 6.0 * maps.elements
     return Elementwise(
-        name,
-        forward_bytes=moved,
-        backward_bytes=moved,
-        kind="maps",
-        function=Addition(),
+        name, forward_bytes=moved, backward_bytes=moved, kind="maps", function=Addition()
     )
 
 

@@ -74,10 +74,7 @@ def _stem() -> tuple[list[Layer], Maps]:
     )
     for name, conv, is_pooled in rows:
         path = conv_norm_relu(
-            path.fresh(),
-            f"conv {name}",
-            conv,
-            needs_input_gradient=path.maps != IMAGE,
+            path.fresh(), f"conv {name}", conv, needs_input_gradient=path.maps != IMAGE
         )
         if is_pooled:
             path = path.max_pool(f"pool {name}", 3, stride=2)

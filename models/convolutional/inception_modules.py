@@ -54,13 +54,7 @@ def module_c(width: int) -> tuple[Branch, ...]:
     return (
         (Conv(192),),
         (Conv(width), Conv(width, wide), Conv(192, tall)),
-        (
-            Conv(width),
-            Conv(width, tall),
-            Conv(width, wide),
-            Conv(width, tall),
-            Conv(192, wide),
-        ),
+        (Conv(width), Conv(width, tall), Conv(width, wide), Conv(width, tall), Conv(192, wide)),
         (AVERAGE, Conv(192)),
     )
 
@@ -95,9 +89,7 @@ def stem(image: Maps) -> tuple[list[Layer], Maps]:
     )
     for name, conv, is_pooled in rows:
         is_first = path.maps == image
-        path = conv_norm_relu(
-            path.fresh(), name, conv, needs_input_gradient=not is_first
-        )
+        path = conv_norm_relu(path.fresh(), name, conv, needs_input_gradient=not is_first)
         if is_pooled:
             path = path.max_pool(f"{name} pool", 3, stride=2, is_ceiled=True)
         layers.append(path.layer(name))
@@ -121,9 +113,7 @@ def module(maps: Maps, branches: tuple[Branch, ...]) -> Path:
         if branch[-1] not in {FORK, MAXIMUM}:
             saved += path.maps.elements
     joined = _side_by_side(outputs)
-    join = concatenation(
-        "concatenation", joined, kept=saved, fork=maps, num_readers=len(branches)
-    )
+    join = concatenation("concatenation", joined, kept=saved, fork=maps, num_readers=len(branches))
     return joined_path.then(join, joined, tuple(ends))
 
 
@@ -134,13 +124,9 @@ def _branch(path: Path, name: str, branch: Branch, *, is_first: bool) -> Path:
         if step == AVERAGE:
             path = path.average_pool(f"{name} average", 3, padding=1)
         elif step == MAXIMUM:
-            path = path.max_pool(
-                f"{name} maximum", 3, stride=2, is_ceiled=True, keeps_input=False
-            )
+            path = path.max_pool(f"{name} maximum", 3, stride=2, is_ceiled=True, keeps_input=False)
         elif step == MAXIMUM_SAME:
-            path = path.max_pool(
-                f"{name} maximum", 3, stride=1, padding=1, keeps_input=False
-            )
+            path = path.max_pool(f"{name} maximum", 3, stride=1, padding=1, keeps_input=False)
         elif step == FORK:
             path = _fork(path, conv_name)
         elif isinstance(step, Conv):
@@ -154,16 +140,10 @@ def _fork(path: Path, name: str) -> Path:
     channels = path.maps.channels
     start = path.fresh()
     wide = conv_norm_relu(start, f"{name} 1x3", Conv(channels, (1, 3)))
-    tall = conv_norm_relu(
-        start, f"{name} 3x1", Conv(channels, (3, 1)), keeps_input=False
-    )
+    tall = conv_norm_relu(start, f"{name} 3x1", Conv(channels, (3, 1)), keeps_input=False)
     outputs = _side_by_side([wide.maps, tall.maps])
     join = concatenation(
-        f"{name} concatenation",
-        outputs,
-        kept=outputs.elements,
-        fork=path.maps,
-        num_readers=2,
+        f"{name} concatenation", outputs, kept=outputs.elements, fork=path.maps, num_readers=2
     )
     start_name = path.end
     path = path.beside(wide, start_name).beside(tall, start_name)

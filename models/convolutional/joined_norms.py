@@ -67,9 +67,7 @@ def with_norms_in_convolutions(model: Model) -> Model:
 
 def _within(layer: Layer) -> Layer:
     operators = (
-        _with_passes(operator, forward=-4, backward=-3)
-        if _computes(operator, _NORM)
-        else operator
+        _with_passes(operator, forward=-4, backward=-3) if _computes(operator, _NORM) else operator
         for operator in layer.operators
     )
     return replace(layer, operators=tuple(operators))
@@ -121,9 +119,7 @@ def _sources(layer: Layer) -> list[tuple[int, ...]]:
 
 
 def _computes(operator: Operator, function: str) -> bool:
-    return (
-        isinstance(operator, Elementwise) and label(operator.function, "") == function
-    )
+    return isinstance(operator, Elementwise) and label(operator.function, "") == function
 
 
 def _with_passes(norm: Operator, *, forward: int = 0, backward: int = 0) -> Operator:

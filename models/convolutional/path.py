@@ -36,10 +36,7 @@ class Path:
     reads: Reads = field(default_factory=lambda: CHAIN)
 
     def then(
-        self,
-        operator: Operator,
-        maps: Maps | None = None,
-        reads: tuple[str, ...] | None = None,
+        self, operator: Operator, maps: Maps | None = None, reads: tuple[str, ...] | None = None
     ) -> Path:
         """Path with `operator` at its end, putting out `maps`.
 
@@ -49,17 +46,13 @@ class Path:
             reads: what it reads; the end of the path, if not given.
         """
         wires = {operator.name: reads} if reads else {}
-        return Path(
-            maps or self.maps, (*self.operators, operator), {**self.reads, **wires}
-        )
+        return Path(maps or self.maps, (*self.operators, operator), {**self.reads, **wires})
 
     def beside(self, branch: Path, start: str) -> Path:
         """Path with another behind it that reads not its end but `start`."""
         first, wires = branch.operators[0].name, branch.reads
         return Path(
-            branch.maps,
-            self.operators + branch.operators,
-            {**self.reads, first: (start,), **wires},
+            branch.maps, self.operators + branch.operators, {**self.reads, first: (start,), **wires}
         )
 
     @property
@@ -118,9 +111,7 @@ class Path:
         """Path with a maximum over windows."""
         outputs = self.maps.slide(kernel, stride, padding, is_ceiled=is_ceiled)
         function = Pool("max", kernel, stride, padding, is_ceiled)
-        operator = blocks.max_pool(
-            name, self.maps, outputs, function, keeps_input=keeps_input
-        )
+        operator = blocks.max_pool(name, self.maps, outputs, function, keeps_input=keeps_input)
         return self.then(operator, outputs)
 
     def average_pool(
@@ -135,9 +126,7 @@ class Path:
         """Path with a mean over windows."""
         outputs = self.maps.slide(kernel, stride, padding)
         function = Pool("average", kernel, stride, padding)
-        operator = blocks.average_pool(
-            name, self.maps, outputs, function, keeps_input=keeps_input
-        )
+        operator = blocks.average_pool(name, self.maps, outputs, function, keeps_input=keeps_input)
         return self.then(operator, outputs)
 
     def dropout(self, name: str, *, keeps_input: bool = True) -> Path:

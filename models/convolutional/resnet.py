@@ -53,8 +53,7 @@ def resnet(depth: int, image: int = 224, thinning: int = 1) -> Model:
     is_bottleneck = _STAGES[depth][1]
     widths = [thinned(width, thinning) for width in (64, 128, 256, 512)]
     stages = [
-        Inside(width, 4 * width if is_bottleneck else width, 1, is_bottleneck)
-        for width in widths
+        Inside(width, 4 * width if is_bottleneck else width, 1, is_bottleneck) for width in widths
     ]
     return _built(f"resnet{depth}", depth, stages, image)
 

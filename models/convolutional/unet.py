@@ -68,9 +68,7 @@ def unet(num_convs: int, channels: int) -> Model:
         joined = Maps(maps.channels + skip.channels, skip.height, skip.width)
         layers += _restored(maps, joined, _elements(skips), skip)
         width = channels * 2**level // 2
-        cell = _cell(
-            f"decoder {level + 1}", joined, [width] * num_convs, _elements(skips)
-        )
+        cell = _cell(f"decoder {level + 1}", joined, [width] * num_convs, _elements(skips))
         layers += cell
         maps = _sized(joined, width)
     return Model(f"unet-{num_convs}-{channels}", (*layers, _segment(maps)), 1)
@@ -110,29 +108,18 @@ def _modules(name: str, maps: Maps, width: int, live: int) -> Iterator[Layer]:
     normalisation, over each map of a sample, is cuDNN's batch normalisation without
     gain and bias. The ReLU is not in place: it keeps its input.
     """
-    path = Path(maps).conv(
-        "conv", width, _KERNEL, padding=1, needs_input_gradient=maps != IMAGE
-    )
+    path = Path(maps).conv("conv", width, _KERNEL, padding=1, needs_input_gradient=maps != IMAGE)
     yield _layer(path, f"{name} conv", live)
     outputs = path.maps
     elements = outputs.elements
     moved = 4.0 * elements
     dropout = Elementwise(
-        "dropout",
-        moved,
-        moved,
-        2.0 * width,
-        launches=(3, 1),
-        function=Dropout(of_maps=True),
+        "dropout", moved, moved, 2.0 * width, launches=(3, 1), function=Dropout(of_maps=True)
     )
     yield _layer(Path(outputs, (dropout,)), f"{name} dropout", live)
     yield _layer(Path(outputs, (_instance_norm(outputs),)), f"{name} norm", live)
     relu = Elementwise(
-        "relu",
-        4.0 * elements,
-        6.0 * elements,
-        2.0 * elements,
-        function=Activation("leaky relu"),
+        "relu", 4.0 * elements, 6.0 * elements, 2.0 * elements, function=Activation("leaky relu")
     )
     yield _layer(Path(outputs, (relu,)), f"{name} relu", live)
 
@@ -166,11 +153,7 @@ def _restored(maps: Maps, joined: Maps, live: int, skip: Maps) -> Iterator[Layer
     up = Path(larger, (Elementwise("up", moved, moved, function=Doubling()),))
     yield _layer(up, "up", live + skip.elements)
     copied = Elementwise(
-        "concatenation",
-        4.0 * joined.elements,
-        0.0,
-        launches=(1, 0),
-        function=Concatenation(),
+        "concatenation", 4.0 * joined.elements, 0.0, launches=(1, 0), function=Concatenation()
     )
     path = Path(joined).then(copied, reads=(INPUT, carried(1)))
     yield replace(_layer(path, "concatenation", live), takes=1)

@@ -32,14 +32,10 @@ def vgg(depth: int, image: int = 224, thinning: int = 1) -> Model:
         width = thinned(channels, thinning)
         group, maps = _group(f"conv{number}", maps, width, num_convs)
         layers += group
-    return Model(
-        f"vgg{depth}", (*layers, *_classifier(maps, thinned(4096, thinning))), 1
-    )
+    return Model(f"vgg{depth}", (*layers, *_classifier(maps, thinned(4096, thinning))), 1)
 
 
-def _group(
-    name: str, maps: Maps, channels: int, num_convs: int
-) -> tuple[list[Layer], Maps]:
+def _group(name: str, maps: Maps, channels: int, num_convs: int) -> tuple[list[Layer], Maps]:
     """Convolutions of one group; equal ones are one object."""
     layers: list[Layer] = []
     path = Path(maps)

@@ -66,9 +66,7 @@ def bart(name: str, values: ConfigValues) -> Draft:
     }
     own: list[Changes] = [{}] * encoder + [widths] * decoder
     shape = replace(draft.shape, attention="materialized")
-    return draft._replace(
-        shape=with_kinds(shape, _sides(encoder, decoder, traits), own)
-    )
+    return draft._replace(shape=with_kinds(shape, _sides(encoder, decoder, traits), own))
 
 
 def t5(values: ConfigValues) -> Draft:
@@ -126,11 +124,7 @@ def _counted(values: ConfigValues, layers: int, heads: int) -> ConfigValues:
 def _sides(encoder: int, decoder: int, traits: Traits) -> list[Changes]:
     """What the blocks of both sides differ in."""
     source = {"side": "source", "variant": replace(traits, is_causal=False)}
-    return [
-        *[source] * encoder,
-        {"side": "first target"},
-        *[{"side": "target"}] * (decoder - 1),
-    ]
+    return [*[source] * encoder, {"side": "first target"}, *[{"side": "target"}] * (decoder - 1)]
 
 
 def _dense(layers: int, sparse: int) -> list[Changes]:
@@ -141,7 +135,4 @@ def _dense(layers: int, sparse: int) -> list[Changes]:
         sparse: of them with experts, evenly spread [1].
     """
     step = layers // sparse if sparse else layers
-    return [
-        {} if step == 1 or index % step == 1 else {"experts": None}
-        for index in range(layers)
-    ]
+    return [{} if step == 1 or index % step == 1 else {"experts": None} for index in range(layers)]

@@ -63,9 +63,7 @@ def gpt_kin(name: str, values: ConfigValues) -> Draft:
     inner = values.integer(values.first("intermediate_size", "n_inner"), 4 * hidden)
     traits = replace(TRAITS["gpt"], label=name)
     if not values.flag("use_bias", default=True):
-        traits = replace(
-            traits, qkv_bias=False, projection_bias=False, feed_forward_bias=False
-        )
+        traits = replace(traits, qkv_bias=False, projection_bias=False, feed_forward_bias=False)
     return drafted(
         values,
         family="gpt",

@@ -48,8 +48,7 @@ def _problem(error: Exception) -> str:
         )
     if constants.HF_HUB_OFFLINE:
         return (
-            "is not in the Hugging Face cache, and HF_HUB_OFFLINE is set; unset it,"
-            f" {_OTHERWISE}"
+            f"is not in the Hugging Face cache, and HF_HUB_OFFLINE is set; unset it, {_OTHERWISE}"
         )
     cause = error.__cause__ or error
     status = getattr(getattr(cause, "response", None), "status_code", None)

@@ -39,9 +39,7 @@ def nemotron_h(values: ConfigValues) -> Draft:
         "moe": {"half": "feed forward"},
     }
     if unknown := sorted(set(types) - kinds.keys()):
-        raise ConfigError(
-            f"layers_block_type: {unknown[0]!r} is not one of {list(kinds)}"
-        )
+        raise ConfigError(f"layers_block_type: {unknown[0]!r} is not one of {list(kinds)}")
     if not types:
         raise ConfigError("layers_block_type: is missing")
     traits = replace(
@@ -97,9 +95,7 @@ def mamba(values: ConfigValues) -> Draft:
     return _of_states(values, state, is_tied=True)
 
 
-def _of_states(
-    values: ConfigValues, state: Recurrence | SelectiveScan, *, is_tied: bool
-) -> Draft:
+def _of_states(values: ConfigValues, state: Recurrence | SelectiveScan, *, is_tied: bool) -> Draft:
     """A network of nothing but states."""
     draft = drafted(
         values.over({"num_attention_heads": 1}),
@@ -127,16 +123,12 @@ def mimo_v2(values: ConfigValues) -> Draft:
     if not values.names("layer_types"):
         listed = values.numbers("hybrid_layer_pattern")
         every = [bool(i and (i + 1) % 6) for i in range(shape.layers)]
-        types = [
-            "local" if is_local else "full_attention" for is_local in listed or every
-        ]
+        types = ["local" if is_local else "full_attention" for is_local in listed or every]
     changes = [narrow if name != "full_attention" else {} for name in types]
     num_dense = shape.experts.dense_layers if shape.experts else 0
     dense: list[Changes] = [{"experts": None}] * num_dense
     sparse: list[Changes] = [{}] * (shape.layers - num_dense)
-    whole = replace(
-        shape, window=0, value_width=values.integer("v_head_dim", shape.head)
-    )
+    whole = replace(shape, window=0, value_width=values.integer("v_head_dim", shape.head))
     return draft._replace(shape=with_kinds(whole, changes, dense + sparse))
 
 
@@ -205,9 +197,7 @@ def deepseek_v4(values: ConfigValues) -> Draft:
     ratios = [rates.get(name, 0) for name in types] or values.numbers("compress_ratios")
     layers = draft.shape.layers
     if len(ratios) < layers:
-        raise ConfigError(
-            f"compress_ratios: has {len(ratios)} entries for {layers} layers"
-        )
+        raise ConfigError(f"compress_ratios: has {len(ratios)} entries for {layers} layers")
     chosen = values.integer("index_topk")
     least = min((ratio for ratio in ratios if ratio), default=0)
     kinds = {
@@ -219,9 +209,7 @@ def deepseek_v4(values: ConfigValues) -> Draft:
         for ratio in set(ratios)
     }
     changes: list[Changes] = [{"compression": kinds[r]} for r in ratios[:layers]]
-    shape = replace(
-        draft.shape, windowed=1.0, streams=values.integer("hc_mult", 4), kinds=()
-    )
+    shape = replace(draft.shape, windowed=1.0, streams=values.integer("hc_mult", 4), kinds=())
     shape = with_kinds(shape, changes)
     if not shape.kinds:  # whose layers pass several streams on
         shape = replace(shape, kinds=(Kind("block"),))

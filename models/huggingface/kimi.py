@@ -68,7 +68,4 @@ def _types(values: ConfigValues, given: ConfigValues, layers: int) -> list[str]:
         return names
     listed = given.numbers("full_attn_layers")
     full = [n - 1 for n in listed] or [i for i in range(layers) if i and i % 4 == 0]
-    return [
-        "full_attention" if index in full else "linear_attention"
-        for index in range(layers)
-    ]
+    return ["full_attention" if index in full else "linear_attention" for index in range(layers)]

@@ -40,11 +40,7 @@ def layer_types(values: ConfigValues, layers: int, period: int = 0) -> list[str]
     return ["local" if period and i % period else "full_attention" for i in every]
 
 
-_PERIODS = (
-    "sliding_window_pattern",
-    "_sliding_window_pattern",
-    "full_attention_interval",
-)
+_PERIODS = ("sliding_window_pattern", "_sliding_window_pattern", "full_attention_interval")
 
 
 def sparse_layers(values: ConfigValues, layers: int) -> list[bool]:
@@ -64,8 +60,7 @@ def sparse_layers(values: ConfigValues, layers: int) -> list[bool]:
     step = values.integer("moe_layer_freq", step)
     dense = values.numbers("mlp_only_layers")
     return [
-        index >= first and (index + 1) % step == 0 and index not in dense
-        for index in range(layers)
+        index >= first and (index + 1) % step == 0 and index not in dense for index in range(layers)
     ]
 
 
@@ -82,15 +77,11 @@ def dense_changes(
     own = {"feed_forward": feed_forward} if feed_forward else {}
     dense: Changes = {**_DENSE, **own}
     if len(sparse) != shape.layers:
-        raise ConfigError(
-            f"mlp_layer_types: has {len(sparse)} entries for {shape.layers} layers"
-        )
+        raise ConfigError(f"mlp_layer_types: has {len(sparse)} entries for {shape.layers} layers")
     return [{} if is_sparse else dense for is_sparse in sparse]
 
 
-def with_kinds(
-    shape: TransformerShape, *changes: Sequence[Changes]
-) -> TransformerShape:
+def with_kinds(shape: TransformerShape, *changes: Sequence[Changes]) -> TransformerShape:
     """The shape with blocks that differ.
 
     Args:

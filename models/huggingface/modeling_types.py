@@ -6,14 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from rehearsal.models.huggingface.values import ConfigValues
-from rehearsal.models.modeling import (
-    BERT,
-    DEEPSEEK,
-    GPT2,
-    LLAMA,
-    ActivationKernels,
-    Modeling,
-)
+from rehearsal.models.modeling import BERT, DEEPSEEK, GPT2, LLAMA, ActivationKernels, Modeling
 from rehearsal.models.transformer_shape import TransformerShape
 from rehearsal.models.transformer_traits import TRAITS
 
@@ -39,13 +32,9 @@ _TYPES: Mapping[str, Modeling] = {
     "glm4_moe": replace(DEEPSEEK, concatenates_rope=True),
     "gpt2": GPT2,
     "gpt_bigcode": _FUSED_QKV,
-    "gpt_neo": replace(
-        _LAYER_NORM, activation="gelu_new", softmax="fp32-scores", has_sdpa=False
-    ),
+    "gpt_neo": replace(_LAYER_NORM, activation="gelu_new", softmax="fp32-scores", has_sdpa=False),
     "gpt_neox": replace(_FUSED_QKV, concatenates_rope=True),
-    "gpt_oss": replace(
-        _FP32_GAIN, activation="gpt-oss", softmax="native", has_sdpa=False
-    ),
+    "gpt_oss": replace(_FP32_GAIN, activation="gpt-oss", softmax="native", has_sdpa=False),
     "gptj": replace(_LAYER_NORM, activation="gelu_new"),
     "mimo_v2_flash": Modeling(has_sdpa=False),
     "minimax_m2": Modeling(concatenates_rope=True),
@@ -84,9 +73,7 @@ def with_modeling(
     if _has_parallel_norms(model_type, values):
         modeling = replace(modeling, has_parallel_norms=True)
     is_default = shape.family == "llama" and modeling == LLAMA
-    return _with_dropout(
-        replace(shape, modeling=None if is_default else modeling), values
-    )
+    return _with_dropout(replace(shape, modeling=None if is_default else modeling), values)
 
 
 def _has_parallel_norms(model_type: str, values: ConfigValues) -> bool:

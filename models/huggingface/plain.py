@@ -34,9 +34,7 @@ def distilbert(values: ConfigValues) -> Draft:
     return _bert(values.renamed(names).changed({"type_vocab_size": 0}))
 
 
-def _bert(
-    values: ConfigValues, *, has_pooler: bool = False, extra_positions: int = 0
-) -> Draft:
+def _bert(values: ConfigValues, *, has_pooler: bool = False, extra_positions: int = 0) -> Draft:
     types = values.integer("type_vocab_size", 2, least=0)
     return drafted(
         values,
@@ -58,9 +56,7 @@ def openai_gpt(values: ConfigValues) -> Draft:
 def phi(values: ConfigValues) -> Draft:
     """A Phi, whose attention and feed-forward part share a norm."""
     values.refuse("qk_layernorm", False)
-    traits = replace(
-        _GPT, label="phi", norms=1, is_rotary=True, has_dropout=False, head_bias=True
-    )
+    traits = replace(_GPT, label="phi", norms=1, is_rotary=True, has_dropout=False, head_bias=True)
     kv_heads = values.integer("num_key_value_heads", num_heads(values))
     return drafted(values, family="gpt", traits=traits, kv_heads=kv_heads)
 
@@ -144,8 +140,6 @@ def falcon(values: ConfigValues) -> Draft:
         family="gpt",
         traits=traits,
         kv_heads=values.integer("num_kv_heads", heads) if is_new else single,
-        feed_forward=values.integer(
-            "ffn_hidden_size", 4 * values.integer("hidden_size")
-        ),
+        feed_forward=values.integer("ffn_hidden_size", 4 * values.integer("hidden_size")),
         is_tied=True,
     )

@@ -6,13 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from rehearsal.models.huggingface import (
-    encoder_decoders,
-    hybrids,
-    kimi,
-    plain,
-    searched,
-)
+from rehearsal.models.huggingface import encoder_decoders, hybrids, kimi, plain, searched
 from rehearsal.models.huggingface.draft import Draft
 from rehearsal.models.huggingface.gpt_kin import GPT_KIN, gpt_kin
 from rehearsal.models.huggingface.modeling_types import with_modeling
@@ -45,9 +39,7 @@ _READERS: Mapping[str, Callable[[ConfigValues], Draft]] = {
     "phi": plain.phi,
     **{name: partial(of_row, name) for name in ROWS},
     **{name: partial(gpt_kin, name) for name in GPT_KIN},
-    **{
-        name: partial(encoder_decoders.bart, name) for name in encoder_decoders.BART_KIN
-    },
+    **{name: partial(encoder_decoders.bart, name) for name in encoder_decoders.BART_KIN},
     **dict.fromkeys(("t5", "mt5", "umt5", "switch_transformers"), encoder_decoders.t5),
     "deepseek_v4": hybrids.deepseek_v4,
     "gemma4": hybrids.gemma4,
@@ -60,8 +52,7 @@ _READERS: Mapping[str, Callable[[ConfigValues], Draft]] = {
 }
 MODEL_TYPES = tuple(sorted(_READERS))
 _CAPTURE = (
-    "record the model with `simulate capture CONFIG --out model.json` and name that"
-    " file instead"
+    "record the model with `simulate capture CONFIG --out model.json` and name that file instead"
 )
 _OTHER_NAMES = {
     "RefinedWeb": "falcon",
@@ -195,9 +186,7 @@ def _known_type(values: ConfigValues) -> str | None:
     for name in _classes(values):
         suffix = next((end for end in _CLASSES if name.endswith(end)), "")
         names.append(name.removesuffix(suffix))
-    return next(
-        (known[_folded(name)] for name in names if _folded(name) in known), None
-    )
+    return next((known[_folded(name)] for name in names if _folded(name) in known), None)
 
 
 def _classes(values: ConfigValues) -> list[str]:

@@ -20,12 +20,7 @@ from rehearsal.models.huggingface.layer_kinds import (
 )
 from rehearsal.models.huggingface.values import ConfigValues
 from rehearsal.models.recurrence import Recurrence
-from rehearsal.models.transformer_shape import (
-    Experts,
-    Indexer,
-    Latent,
-    TransformerShape,
-)
+from rehearsal.models.transformer_shape import Experts, Indexer, Latent, TransformerShape
 from rehearsal.models.transformer_traits import TRAITS, Traits
 
 LLAMA = TRAITS["llama"]
@@ -89,9 +84,7 @@ ROWS: Mapping[str, Row] = {
     "kimi_k2": Row({"label": "llama"}),
     "kimi_linear": Row(defaults={"num_experts_per_token": 8}),
     "llama": Row(),
-    "llama4": Row(
-        defaults={"n_shared_experts": 1}, dense="intermediate_size_mlp", period=4
-    ),
+    "llama4": Row(defaults={"n_shared_experts": 1}, dense="intermediate_size_mlp", period=4),
     "mimo": Row({"qkv_bias": True, "projection_bias": False}),
     "mimo_v2_flash": Row({"projection_bias": False}),
     "minimax_m2": Row({"has_wide_norms": True}),
@@ -193,9 +186,7 @@ def mixed(
     then has the mean of both.
     """
     types = layer_types(values, shape.layers, row.period)
-    if values.first("index_topk", "index_n_heads", "sparse_attention_config") in (
-        values.content
-    ):
+    if values.first("index_topk", "index_n_heads", "sparse_attention_config") in (values.content):
         return _indexed(shape, values)
     states = [name == "linear_attention" for name in types]
     if any(states) or "linear_num_value_heads" in values.content:
@@ -255,10 +246,7 @@ def _sharing(values: ConfigValues, layers: int) -> list[str]:
         return ["shared" if letter == "S" else "full" for letter in pattern]
     step = values.integer("index_topk_freq", 1)
     offset = values.integer("index_skip_topk_offset", 2, least=0)
-    return [
-        "shared" if max(index - offset + 1, 0) % step else "full"
-        for index in range(layers)
-    ]
+    return ["shared" if max(index - offset + 1, 0) % step else "full" for index in range(layers)]
 
 
 _SPARSE = {

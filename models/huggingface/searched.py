@@ -36,9 +36,7 @@ def _changes(values: ConfigValues, block: ConfigValues) -> Changes:
     """What a block is made of; nothing where it passes its input on."""
     attention, feed_forward = block.part("attention"), block.part("ffn")
     parts = {"mixer": attention, "feed forward": feed_forward}
-    left = [
-        name for name, part in parts.items() if not part.flag("no_op", default=False)
-    ]
+    left = [name for name, part in parts.items() if not part.flag("no_op", default=False)]
     if not left:
         return {}
     matrices = tuple(

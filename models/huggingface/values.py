@@ -41,12 +41,7 @@ class ConfigValues:
         return cls(content)
 
     def integer(
-        self,
-        key: str,
-        default: int | None = None,
-        *,
-        least: int = 1,
-        most: int = MAX_VALUE,
+        self, key: str, default: int | None = None, *, least: int = 1, most: int = MAX_VALUE
     ) -> int:
         """A whole number; a key that is null counts as left out.
 
@@ -161,9 +156,7 @@ class ConfigValues:
         value = self.content.get(key)
         if value is not None and value not in supported:
             allowed = ", ".join(json.dumps(choice) for choice in supported)
-            raise ConfigError(
-                f"{key}: {_shown(value)} is not modelled; supported: {allowed}"
-            )
+            raise ConfigError(f"{key}: {_shown(value)} is not modelled; supported: {allowed}")
 
 
 def _shown(value: object) -> str:

@@ -10,11 +10,7 @@ Source of the saved activations: Korthikanti et al., arXiv:2205.05198, section 4
 
 from rehearsal.models.operators.convolution import Convolution
 from rehearsal.models.operators.elementwise import Elementwise
-from rehearsal.models.operators.embedding import (
-    Embedding,
-    EmbeddingBag,
-    VectorExchange,
-)
+from rehearsal.models.operators.embedding import Embedding, EmbeddingBag, VectorExchange
 from rehearsal.models.operators.local import LocallyConnected
 from rehearsal.models.operators.operator import Operator, Split, degree
 from rehearsal.models.operators.products import BatchedProduct, Linear

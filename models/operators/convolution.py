@@ -88,9 +88,7 @@ class Convolution:
                 return stride
         return max(1, round(side / height))
 
-    def _work(
-        self, share: Share, direction: Direction, dims: tuple[float, float, float]
-    ) -> Work:
+    def _work(self, share: Share, direction: Direction, dims: tuple[float, float, float]) -> Work:
         rows, columns, inner = dims
         elements = share.samples * (self.inputs + self._outputs) + self.parameters
         return Work(

@@ -51,10 +51,7 @@ class Embedding:
         launches = 4 if self.split is Split.VOCABULARY else 1
         return (
             memory_work(
-                f"{self.name} F",
-                self._size(share),
-                launches=launches,
-                function="embedding forward",
+                f"{self.name} F", self._size(share), launches=launches, function="embedding forward"
             ),
         )
 

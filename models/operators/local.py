@@ -69,11 +69,7 @@ class LocallyConnected:
 
     def _read(self, share: Share) -> float:
         """Elements of a sample that the largest patch reads [1]."""
-        return (
-            self.inputs
-            if share.tensor == 1
-            else self.sliding.read_elements(share.tensor)
-        )
+        return self.inputs if share.tensor == 1 else self.sliding.read_elements(share.tensor)
 
     def _work(self, name: str, share: Share, dims: tuple[float, float, float]) -> Work:
         rows, columns, inner = dims

@@ -85,9 +85,7 @@ class Linear:
         """
         if not self.needs_input_gradient:
             return ()
-        products = [
-            (rows, inner, columns) for rows, columns, inner in self._each(share)
-        ]
+        products = [(rows, inner, columns) for rows, columns, inner in self._each(share)]
         has_all = self.split is Split.ROW
         works = _products(f"{self.name} I", "input", share, products, gathered=has_all)
         if len(products) == 1:
@@ -104,9 +102,7 @@ class Linear:
         """
         if self.is_frozen:
             return ()
-        products = [
-            (inner, columns, rows) for rows, columns, inner in self._each(share)
-        ]
+        products = [(inner, columns, rows) for rows, columns, inner in self._each(share)]
         weight = _products(f"{self.name} W", "weight", share, products)
         if not self.bias or (share.is_cast_by_writers and self.split is not Split.ROW):
             return weight
@@ -167,10 +163,7 @@ def _products(
 
 
 def _block_casts(
-    name: str,
-    direction: str,
-    share: Share,
-    shapes: Sequence[tuple[float, float, float]],
+    name: str, direction: str, share: Share, shapes: Sequence[tuple[float, float, float]]
 ) -> tuple[Work, ...]:
     """Kernels that quantize the operands of GEMMs block by block.
 

@@ -72,11 +72,7 @@ class Lstm:
         return _GATES * self.hidden * (self.inner + self.hidden + 2)
 
     def _product(
-        self,
-        name: str,
-        share: Share,
-        dims: tuple[float, float, float],
-        beside: int = 1,
+        self, name: str, share: Share, dims: tuple[float, float, float], beside: int = 1
     ) -> Work:
         rows, columns, inner = dims
         return matrix_work(

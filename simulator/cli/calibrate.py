@@ -15,12 +15,7 @@ from typing import Any
 import click
 
 from rehearsal.simulator.cli.options import FILE, Aliased, check_outputs, debug_option
-from rehearsal.simulator.cli.plans_and_results import (
-    announced,
-    load_training,
-    print_result,
-    say,
-)
+from rehearsal.simulator.cli.plans_and_results import announced, load_training, print_result, say
 from rehearsal.simulator.errors import MissingOptional
 
 _FROM_RUN = "rehearsal.calibration.from_run.calibrating"
@@ -74,8 +69,7 @@ _KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
 @click.option(
     "--out",
     type=FILE,
-    show_default="machine.toml; site.toml with --from-run; links.toml with"
-    " --from-nccl-tests",
+    show_default="machine.toml; site.toml with --from-run; links.toml with --from-nccl-tests",
     help="Output file. Use a machine profile in a plan as cluster.device, and the"
     " others as cluster.profile.",
 )
@@ -87,8 +81,7 @@ _KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
     multiple=True,
     show_default="fp32 on a CPU, all that a GPU supports",
     type=click.Choice(["fp32", "tf32", "fp16", "bf16"]),
-    help="Data type to benchmark. Repeatable; types are benchmarked in the order"
-    " given.",
+    help="Data type to benchmark. Repeatable; types are benchmarked in the order given.",
 )
 @click.option(
     "--processes",
@@ -98,11 +91,7 @@ _KERNELS, _RUNS, _LINKS = b"[kernels.", b"[[calibration.runs]]", b"[links."
     help="Number of processes that benchmark concurrently, to include contention"
     " between ranks that share a CPU.",
 )
-@click.option(
-    "--quick",
-    is_flag=True,
-    help="Benchmark fewer problem sizes (takes about a minute).",
-)
+@click.option("--quick", is_flag=True, help="Benchmark fewer problem sizes (takes about a minute).")
 @click.option(
     "--budget",
     type=click.FloatRange(min=0),
@@ -152,10 +141,7 @@ def calibrate(  # noqa: PLR0913, PLR0917 - one parameter an option
 
 
 def _from_runs(
-    runs: Sequence[tuple[str, str]],
-    target: str | None,
-    changes: Sequence[str],
-    out: Path,
+    runs: Sequence[tuple[str, str]], target: str | None, changes: Sequence[str], out: Path
 ) -> None:
     from rehearsal.simulator.process.progress import Heartbeat
 

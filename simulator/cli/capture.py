@@ -16,9 +16,7 @@ _PRECISIONS = ("bf16", "autocast", "fp32")
 
 @click.command()
 @click.argument("source")
-@click.option(
-    "--out", type=FILE, required=True, help="The capture file to write (JSON)."
-)
+@click.option("--out", type=FILE, required=True, help="The capture file to write (JSON).")
 @click.option(
     "--batch-size",
     type=click.IntRange(min=1),

@@ -16,9 +16,7 @@ from rehearsal.simulator.errors import PlanError
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.prediction.similarity_search.plan import (
-        SimilaritySearchPlan,
-    )
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
 # Written out, because what lists them is not loaded for `--help`.
 _KINDS = {
@@ -74,9 +72,7 @@ def _in_short(plan: Plan | CollectivePlan | SimilaritySearchPlan) -> str:
 
 @click.command()
 @click.option(
-    "--markdown",
-    is_flag=True,
-    help="Print the reference of all plan keys as Markdown instead.",
+    "--markdown", is_flag=True, help="Print the reference of all plan keys as Markdown instead."
 )
 def schema(markdown: bool) -> None:
     """Print the JSON Schema of plan files, for editor completion."""
@@ -123,10 +119,7 @@ def _kinds() -> list[dict[str, Any]]:
     from typing import get_args
 
     from rehearsal.simulator.output.reporting.listing import rows_of
-    from rehearsal.simulator.planning.tables.network_value_types import (
-        NodeTopology,
-        Topology,
-    )
+    from rehearsal.simulator.planning.tables.network_value_types import NodeTopology, Topology
 
     # Rows of topologies have figures, which take a second to compute.
     topologies = len(get_args(Topology)) + len(get_args(NodeTopology))

@@ -9,17 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.options import (
-    debug_option,
-    engine_option,
-    json_option,
-    set_option,
-)
-from rehearsal.simulator.cli.plans_and_results import (
-    load_training,
-    print_json,
-    print_result,
-)
+from rehearsal.simulator.cli.options import debug_option, engine_option, json_option, set_option
+from rehearsal.simulator.cli.plans_and_results import load_training, print_json, print_result
 
 if TYPE_CHECKING:
     from rehearsal.simulator.prediction.results.prediction import Engine

@@ -27,8 +27,7 @@ from rehearsal.simulator.cli.plans_and_results import print_result
     "changes",
     metavar="KEY=VALUE",
     multiple=True,
-    help="Set a plan key that the file does not specify, e.g. cluster.nodes=4."
-    " Repeatable.",
+    help="Set a plan key that the file does not specify, e.g. cluster.nodes=4. Repeatable.",
 )
 @debug_option
 def import_(

@@ -16,9 +16,7 @@ _DEFAULT = "llama3-70b-64gpu"  # the job of the README and the tutorial
 
 @click.command()
 @click.argument("name", required=False)
-@click.option(
-    "--list", "is_list", is_flag=True, help="List the available examples and exit."
-)
+@click.option("--list", "is_list", is_flag=True, help="List the available examples and exit.")
 def init(name: str | None, is_list: bool) -> None:
     """Write an example plan to the current directory."""
     examples = {path.stem: path for path in sorted(_PLANS.glob("*.toml"))}
@@ -34,8 +32,7 @@ def init(name: str | None, is_list: bool) -> None:
         near = nearest(stem, examples)
         guess = f"did you mean '{near}'? " if near else ""
         raise click.UsageError(
-            f"unknown example '{name}'; {guess}`simulate init --list` lists the"
-            " examples"
+            f"unknown example '{name}'; {guess}`simulate init --list` lists the examples"
         )
     plan = Path(f"{stem}.toml")
     if plan.exists() or plan.is_symlink():
@@ -53,8 +50,7 @@ def _titles(examples: dict[str, Path]) -> str:
     from rehearsal.simulator.output.reporting.columns import aligned
 
     rows = [
-        (name, tomllib.loads(path.read_text("utf-8"))["title"])
-        for name, path in examples.items()
+        (name, tomllib.loads(path.read_text("utf-8"))["title"]) for name, path in examples.items()
     ]
     return "\n".join(aligned([("name", "title"), *rows], num_left=2))
 
@@ -76,11 +72,7 @@ def _copy(source: Path) -> None:
     if target.is_file():
         if target.read_bytes() != content:
             click.echo(
-                (
-                    f"kept the existing {target}, which differs from the example's"
-                    " version"
-                ),
-                err=True,
+                (f"kept the existing {target}, which differs from the example's version"), err=True
             )
         return
     with announced(target):

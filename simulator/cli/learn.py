@@ -11,13 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rehearsal.simulator.cli.options import (
-    FILE,
-    Aliased,
-    debug_option,
-    json_option,
-    set_option,
-)
+from rehearsal.simulator.cli.options import FILE, Aliased, debug_option, json_option, set_option
 from rehearsal.simulator.cli.plans_and_results import (
     check_picture,
     load_training,
@@ -50,8 +44,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     "--over",
     metavar="KEY=V1,V2,...",
     multiple=True,
-    help="Repeat the comparison for each value of a plan key, e.g."
-    " cluster.network.link.",
+    help="Repeat the comparison for each value of a plan key, e.g. cluster.network.link.",
 )
 @click.option(
     "--problem",
@@ -77,8 +70,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
 @click.option(
     "--by-staleness",
     is_flag=True,
-    help="Divide the learning rate by each gradient's staleness (parameter-server"
-    " schemes).",
+    help="Divide the learning rate by each gradient's staleness (parameter-server schemes).",
 )
 @click.option(
     "--outer-momentum",
@@ -95,11 +87,7 @@ _PROBLEMS = ("digits", "quadratic", "logistic", "completion")
     help="Number of global batches to train on.",
 )
 @click.option(
-    "--seed",
-    type=click.IntRange(min=0),
-    default=0,
-    show_default=True,
-    help="Random seed.",
+    "--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Random seed."
 )
 @click.option("--plot", type=FILE, help="Save a plot of loss against simulated time.")
 def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
@@ -124,9 +112,7 @@ def learn(  # noqa: PLR0913, PLR0917 - one parameter an option
     """
     values = ranges(over)
     loaded = [
-        plan
-        for path in plans
-        for plan in _variants(load_training(path, changes, "learn"), schemes)
+        plan for path in plans for plan in _variants(load_training(path, changes, "learn"), schemes)
     ]
     check_picture(plot)
     from rehearsal.simulator.analyses.learning import Hyperparameters
@@ -165,9 +151,7 @@ def _variants(plan: Plan, schemes: Sequence[str]) -> list[Plan]:
             name, *words = shlex.split(text)
         except ValueError:
             example = "use e.g. --scheme 'local-sgd period=16'"
-            raise click.UsageError(
-                f"--scheme {text!r} does not name a scheme; {example}"
-            ) from None
+            raise click.UsageError(f"--scheme {text!r} does not name a scheme; {example}") from None
         keys = [parse_override(word, "--scheme") for word in words]
         section = {"scheme": name, **{each.key: each.value for each in keys}}
         try:

@@ -22,9 +22,7 @@ class _OutputFile(click.Path):
         path = Path(str(super().convert(value, param, ctx)))
         place = path if path.exists() else path.parent
         if not place.exists():
-            raise click.UsageError(
-                f"cannot write {path}: directory {place} does not exist"
-            )
+            raise click.UsageError(f"cannot write {path}: directory {place} does not exist")
         if not os.access(place, os.W_OK):
             raise click.UsageError(f"cannot write {path}: permission denied")
         return path
@@ -56,18 +54,13 @@ def check_outputs(inputs: Iterable[str | Path], *outputs: Path | None) -> None:
             continue
         real = os.path.realpath(path)
         if real in taken:
-            raise click.UsageError(
-                f"cannot write {path}: the same path is used as {taken[real]}"
-            )
+            raise click.UsageError(f"cannot write {path}: the same path is used as {taken[real]}")
         taken[real] = "another output"
 
 
 # `program` looks for the word itself: an error can come before options are parsed.
 debug_option = click.option(
-    "--debug",
-    is_flag=True,
-    expose_value=False,
-    help="Print the Python traceback on errors.",
+    "--debug", is_flag=True, expose_value=False, help="Print the Python traceback on errors."
 )
 set_option = click.option(
     "--set",
@@ -77,9 +70,7 @@ set_option = click.option(
     help="Override a plan key, e.g. parallelism.tensor=4. KEY= resets the key to its"
     " default. Repeatable.",
 )
-json_option = click.option(
-    "--json", "as_json", is_flag=True, help="Print the result as JSON."
-)
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 engine_option = click.option(
     "--engine",
@@ -93,8 +84,7 @@ engine_option = click.option(
 on_option = click.option(
     "--on",
     metavar="ADDRESS",
-    help="Distribute the work over a Dask or Ray cluster: dask://host:port or"
-    " ray://host:port.",
+    help="Distribute the work over a Dask or Ray cluster: dask://host:port or ray://host:port.",
 )
 fresh_option = click.option(
     "--fresh", is_flag=True, help="Ignore cached predictions from earlier invocations."

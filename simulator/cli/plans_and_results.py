@@ -14,14 +14,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-    from rehearsal.simulator.prediction.similarity_search.plan import (
-        SimilaritySearchPlan,
-    )
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
 
-def load_any(
-    path: str, changes: Sequence[str]
-) -> Plan | CollectivePlan | SimilaritySearchPlan:
+def load_any(path: str, changes: Sequence[str]) -> Plan | CollectivePlan | SimilaritySearchPlan:
     """Plan in a file, with `--set`, of whatever kind."""
     from rehearsal.simulator.planning.text.overrides import parse_override
     from rehearsal.simulator.planning.text.reading import read_mapping
@@ -29,15 +25,11 @@ def load_any(
     requests = [parse_override(change) for change in changes]
     text, content = read_mapping(path)
     if "collective" in content:
-        from rehearsal.simulator.prediction.collective_benchmark.plan import (
-            CollectivePlan,
-        )
+        from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 
         return CollectivePlan.from_text(text, content, path, requests)
     if "similarity_search" in content:
-        from rehearsal.simulator.prediction.similarity_search.plan import (
-            SimilaritySearchPlan,
-        )
+        from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 
         return SimilaritySearchPlan.from_text(text, content, path, requests)
     from rehearsal.simulator.planning.plan import Plan

@@ -7,13 +7,7 @@ from typing import Any
 import click
 
 from rehearsal.simulator.cli.group import DEFAULT
-from rehearsal.simulator.cli.options import (
-    FILE,
-    Aliased,
-    check_outputs,
-    json_option,
-    plan_options,
-)
+from rehearsal.simulator.cli.options import FILE, Aliased, check_outputs, json_option, plan_options
 from rehearsal.simulator.cli.prediction import locating_refusals, predict_plan
 
 
@@ -21,16 +15,10 @@ from rehearsal.simulator.cli.prediction import locating_refusals, predict_plan
 @plan_options
 @json_option
 @click.option(
-    "--trace",
-    type=FILE,
-    help="Save the simulated timeline as a Chrome trace (opens in Perfetto).",
+    "--trace", type=FILE, help="Save the simulated timeline as a Chrome trace (opens in Perfetto)."
 )
-@click.option(
-    "--plot", type=FILE, help="Save a plot of the step time and memory breakdown."
-)
-@click.option(
-    "--html", type=FILE, help="Save the full report as a self-contained HTML page."
-)
+@click.option("--plot", type=FILE, help="Save a plot of the step time and memory breakdown.")
+@click.option("--html", type=FILE, help="Save the full report as a self-contained HTML page.")
 @click.option(
     "--plot-network",
     type=FILE,

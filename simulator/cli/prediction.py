@@ -23,9 +23,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.planning.plan import Plan
     from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
     from rehearsal.simulator.prediction.results.prediction import Engine
-    from rehearsal.simulator.prediction.similarity_search.plan import (
-        SimilaritySearchPlan,
-    )
+    from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
     from rehearsal.topologies.graphs.arrays import Floats
 
 _Other = TypeVar("_Other", "CollectivePlan", "SimilaritySearchPlan")
@@ -57,10 +55,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
         if trace or plot or html or explain or sources:
             from click import UsageError
 
-            problem = (
-                "--trace, --plot, --html, --explain and --sources require a training"
-                " plan"
-            )
+            problem = "--trace, --plot, --html, --explain and --sources require a training plan"
             raise UsageError(problem)
         _predict_other(loaded, plot_network, seed, as_json=as_json)
         return
@@ -76,11 +71,7 @@ def predict_plan(  # noqa: PLR0913 - one parameter an option of `simulate predic
     from rehearsal.simulator.api import simulate
     from rehearsal.simulator.output.reporting.doubts import doubts
 
-    options: dict[str, Any] = {
-        "engine": engine,
-        "is_folded": not unfolded,
-        "is_expanded": expand,
-    }
+    options: dict[str, Any] = {"engine": engine, "is_folded": not unfolded, "is_expanded": expand}
     result = simulate(loaded, seed=seed, **options)
     spread = _spread(result, replicas, seed, options) if replicas else None
     values = _values(result, loaded, as_json=as_json)
@@ -133,15 +124,9 @@ def locating_refusals(path: str, changes: Sequence[str]) -> Iterator[None]:
         raise TooExpensive(located(faults, read_text(path)), path) from None
 
 
-def _spread(
-    first: Result, count: int, seed: int, options: dict[str, Any]
-) -> dict[str, object]:
+def _spread(first: Result, count: int, seed: int, options: dict[str, Any]) -> dict[str, object]:
     """How far the first of `count` predictions and those with other seeds differ."""
-    from rehearsal.simulator.prediction.results.spread import (
-        figures,
-        percentiles,
-        spread_of,
-    )
+    from rehearsal.simulator.prediction.results.spread import figures, percentiles, spread_of
     from rehearsal.simulator.prediction.sweeping.replicas import replicas
 
     plan, own = first.plan, figures(first)
@@ -210,9 +195,7 @@ def _print_collective(
 ) -> None:
     """Predict one collective, print it, and draw its network."""
     from rehearsal.simulator.output.reporting.collective import collective_report
-    from rehearsal.simulator.prediction.collective_benchmark.result import (
-        predict_collective,
-    )
+    from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
     result = predict_collective(plan, seed=seed)
     notes = _unused(plan, lambda each: predict_collective(each, seed=seed).to_json())
@@ -256,9 +239,7 @@ def _unused(plan: _Other, to_json: Callable[[_Other], dict[str, Any]]) -> list[s
     return unused_notes(unused_keys_of(plan, to_json))
 
 
-def _check_pictures(
-    plan: Plan | CollectivePlan, plot: Path | None, network: Path | None
-) -> None:
+def _check_pictures(plan: Plan | CollectivePlan, plot: Path | None, network: Path | None) -> None:
     """Refuse pictures that cannot be drawn, before the work begins."""
     check_picture(plot)
     check_picture(network)
@@ -268,9 +249,7 @@ def _check_pictures(
         check_network(plan)
 
 
-def _write(
-    result: Result, trace: Path | None, plot: Path | None, html: Path | None
-) -> None:
+def _write(result: Result, trace: Path | None, plot: Path | None, html: Path | None) -> None:
     """Write the timeline, the picture and the page that were asked for."""
     if trace:
         from rehearsal.simulator.output.reporting.trace import write_trace
@@ -297,9 +276,7 @@ def _draw_used_network(result: Result, path: Path, seed: int) -> None:
     _draw_network(result.plan, used, path, seed)
 
 
-def _draw_network(
-    plan: Plan | CollectivePlan, used: Floats | None, path: Path, seed: int
-) -> None:
+def _draw_network(plan: Plan | CollectivePlan, used: Floats | None, path: Path, seed: int) -> None:
     """Draw the network, coloured by what is used of its links."""
     from rehearsal.simulator.output.plot import plot_network
 

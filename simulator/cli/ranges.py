@@ -47,16 +47,12 @@ def ranges(over: Sequence[str], *, together: bool = False) -> dict[Any, list[Any
     return found
 
 
-def _key_faults(
-    keys: tuple[str, ...], found: dict[Any, list[Any]], given: str
-) -> Iterator[Fault]:
+def _key_faults(keys: tuple[str, ...], found: dict[Any, list[Any]], given: str) -> Iterator[Fault]:
     from rehearsal.simulator.errors import Fault
     from rehearsal.simulator.planning.tables.index import plan_keys
     from rehearsal.simulator.planning.text.hints import unknown_path
 
-    known = [
-        key for each in found for key in ([each] if isinstance(each, str) else each)
-    ]
+    known = [key for each in found for key in ([each] if isinstance(each, str) else each)]
     for number, key in enumerate(keys):
         if key not in plan_keys():
             yield replace(unknown_path(key), given=given)
@@ -77,9 +73,7 @@ def _value_faults(keys: tuple[str, ...], values: str, given: str) -> Iterator[Fa
             problem = f"needs {len(keys)} values per point, got '{part}'"
             yield Fault(key, problem, "separate them with +", given=given)
         if len(keys) == 1 and _is_range(part) and numbers(part) is None:
-            yield Fault(
-                key, f"'{part}' is an empty or too long range", GRAMMAR, given=given
-            )
+            yield Fault(key, f"'{part}' is an empty or too long range", GRAMMAR, given=given)
 
 
 def _values(text: str, count: int) -> Iterator[Any]:

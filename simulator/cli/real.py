@@ -51,12 +51,9 @@ def _run_options(function: _Function) -> _Function:
         click.option(
             "--module",
             metavar="FILE.py:FUNCTION",
-            help="Train this module under DDP or FSDP. The plan's model.file must be"
-            " its capture.",
+            help="Train this module under DDP or FSDP. The plan's model.file must be its capture.",
         ),
-        click.option(
-            "--seed", type=int, default=0, show_default=True, help="Random seed."
-        ),
+        click.option("--seed", type=int, default=0, show_default=True, help="Random seed."),
         click.option(
             "--backend",
             type=click.Choice(["nccl", "gloo"]),
@@ -75,16 +72,14 @@ def _run_options(function: _Function) -> _Function:
             type=click.Choice(["real", "timed"]),
             default="real",
             show_default=True,
-            help="`real` runs the kernels; `timed` sleeps for their predicted"
-            " duration.",
+            help="`real` runs the kernels; `timed` sleeps for their predicted duration.",
         ),
         click.option(
             "--network",
             type=click.Choice(["host", "emulated"]),
             default="host",
             show_default=True,
-            help="`host` uses this machine's network; `emulated` emulates the plan's"
-            " topology.",
+            help="`host` uses this machine's network; `emulated` emulates the plan's topology.",
         ),
         click.option(
             "--steps",
@@ -108,9 +103,7 @@ def _run_options(function: _Function) -> _Function:
     " parameters).",
 )
 @click.option(
-    "--resume",
-    type=click.Path(path_type=Path),
-    help="Resume from a file saved with --checkpoint.",
+    "--resume", type=click.Path(path_type=Path), help="Resume from a file saved with --checkpoint."
 )
 def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> None:
     """Run a plan on this machine and measure it.
@@ -144,10 +137,7 @@ def run(plan: str, changes: Sequence[str], as_json: bool, **options: Any) -> Non
 @click.option(
     "--trace",
     type=FILE,
-    help=(
-        "Save the predicted and measured timelines as a Chrome trace (opens in"
-        " Perfetto)."
-    ),
+    help=("Save the predicted and measured timelines as a Chrome trace (opens in Perfetto)."),
 )
 @click.option(
     "--dry-run",
@@ -193,9 +183,7 @@ def validate(  # noqa: PLR0913, PLR0917 - the options of a command
     if not is_training and (dry_run or trace):
         raise click.UsageError("--dry-run and --trace apply only to training plans")
     validation = import_module("rehearsal.calibration.torch_engine.validation")
-    chosen = import_module("rehearsal.calibration.torch_engine.running").Options(
-        **options
-    )
+    chosen = import_module("rehearsal.calibration.torch_engine.running").Options(**options)
 
     pairs = list(zip(plans, loaded, strict=True))
     if dry_run:
@@ -231,9 +219,7 @@ def _require_success(is_ledger_equal: bool, *, is_finite: bool) -> None:
     from rehearsal.simulator.errors import ExpectationFailed
 
     if not is_ledger_equal:
-        raise ExpectationFailed(
-            "the communication that ran differs from the prediction"
-        )
+        raise ExpectationFailed("the communication that ran differs from the prediction")
     if not is_finite:
         raise ExpectationFailed("a loss of the shrunk plan is not finite")
 

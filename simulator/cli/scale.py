@@ -51,9 +51,7 @@ if TYPE_CHECKING:
     " combinations. Join keys with + to vary them together: A+B=1+2,3+4.",
 )
 @click.option(
-    "--weak",
-    is_flag=True,
-    help="Weak scaling: grow the global batch size with the number of GPUs.",
+    "--weak", is_flag=True, help="Weak scaling: grow the global batch size with the number of GPUs."
 )
 @click.option("--csv", type=FILE, help="Save the table as CSV.")
 @click.option("--plot", type=FILE, help="Save a plot of the scaling curves.")
@@ -92,14 +90,10 @@ def scale(  # noqa: PLR0913, PLR0917 - one parameter an option
 
     scaling: Scaling | Study
     if len(loaded) == 1:
-        scaling = scaled(
-            loaded[0], values, engine, weak=weak, on=on, fresh=fresh, keep=keep
-        )
+        scaling = scaled(loaded[0], values, engine, weak=weak, on=on, fresh=fresh, keep=keep)
         points = scaling.points
     else:
-        scaling = study(
-            loaded, values, engine, weak=weak, on=on, fresh=fresh, keep=keep
-        )
+        scaling = study(loaded, values, engine, weak=weak, on=on, fresh=fresh, keep=keep)
         points = tuple(point for each in scaling.scalings for point in each.points)
     if as_json:
         print_json(scaling.to_json())

@@ -21,15 +21,11 @@ _PUBLISHED = Path(__file__).parents[2] / "calibration" / "published"
 @click.command()
 @click.argument("files", metavar="[FILE...]", nargs=-1, type=click.Path(path_type=Path))
 @json_option
-@click.option(
-    "--rows", is_flag=True, help="Print every measured row, not only the summary."
-)
+@click.option("--rows", is_flag=True, help="Print every measured row, not only the summary.")
 @click.option("--markdown", is_flag=True, help="Print the results as Markdown tables.")
 @on_option
 @debug_option
-def score(
-    files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: str | None
-) -> None:
+def score(files: Sequence[Path], as_json: bool, rows: bool, markdown: bool, on: str | None) -> None:
     """Compare predictions with published measurements.
 
     FILE is a score file: a TOML table of measured runs. Without FILE, all bundled
@@ -102,10 +98,7 @@ def _medians(report: Any) -> str:
             *([regimes, ""] if (regimes := report.regimes_text()) else []),
             report.coverage_text(),
             "",
-            (
-                "median: median of |predicted / measured - 1| over rows not used for"
-                " fitting."
-            ),
+            ("median: median of |predicted / measured - 1| over rows not used for fitting."),
             f"For details, run `simulate score FILE` on a file in {_PUBLISHED}",
         ]
     )

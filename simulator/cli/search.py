@@ -53,11 +53,7 @@ if TYPE_CHECKING:
     multiple=True,
     help="A limit on the whole run: days=30, money=250000 or energy='500 MWh'.",
 )
-@click.option(
-    "--nodes",
-    metavar="N1,N2,...",
-    help=f"Node counts to try; {GRAMMAR}.",
-)
+@click.option("--nodes", metavar="N1,N2,...", help=f"Node counts to try; {GRAMMAR}.")
 @click.option(
     "--over",
     metavar="KEY=V1,V2,...",
@@ -86,9 +82,7 @@ if TYPE_CHECKING:
     help="Stop after this time and return the best layout so far.",
 )
 @click.option(
-    "--any-library",
-    is_flag=True,
-    help="Also consider layouts that training.library cannot launch.",
+    "--any-library", is_flag=True, help="Also consider layouts that training.library cannot launch."
 )
 @click.option("--write", type=FILE, help="Write the plan with the best layout.")
 @click.option("--csv", type=FILE, help="Write the table as CSV.")
@@ -166,9 +160,7 @@ def _limits(texts: Sequence[str]) -> dict[str, str]:
     """Limits on the whole run, by name."""
     for text in texts:
         if "=" not in text:
-            raise click.UsageError(
-                f"--within {text}: expected NAME=VALUE, such as days=30"
-            )
+            raise click.UsageError(f"--within {text}: expected NAME=VALUE, such as days=30")
     return dict(text.split("=", 1) for text in texts)
 
 
@@ -177,8 +169,6 @@ def _numbers(text: str) -> list[int]:
     parts = [numbers(part) for part in text.split(",")]
     found = [number for part in parts for number in part or ()]
     if not all(parts) or not all(found):
-        fault = Fault(
-            "", "expects node counts", "write 4,8,16", given=f"--nodes {text}"
-        )
+        fault = Fault("", "expects node counts", "write 4,8,16", given=f"--nodes {text}")
         raise PlanError([fault], "the command line")
     return found

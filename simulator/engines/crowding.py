@@ -34,9 +34,7 @@ class Crowding(Pacing):
 
     __slots__ = ("_cores", "_free", "_is_due", "_running")
 
-    def __init__(
-        self, clock: Clock, graph: Graph, pace: Pace, end: Callable[[int], None]
-    ) -> None:
+    def __init__(self, clock: Clock, graph: Graph, pace: Pace, end: Callable[[int], None]) -> None:
         super().__init__(clock, graph, pace, end)
         self._cores = self._free = pace.cores
         self._is_due = False

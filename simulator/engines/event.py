@@ -123,9 +123,7 @@ class Run:
         slowed, crowded = {}, {}
         if self.pacing is not None:
             slowed, crowded = self.pacing.slowed, self.pacing.crowded
-        return Times(
-            self.ready, self.end, self.under_way, slowed, crowded, self.host_start
-        )
+        return Times(self.ready, self.end, self.under_way, slowed, crowded, self.host_start)
 
     def issue(self, rank: int) -> None:
         """Let a host run ahead up to the first op that it must wait for."""

@@ -119,10 +119,7 @@ class DeadlockError(Infeasible):
 
 
 def build_graph(
-    workload: Workload,
-    prices: dict[Body, Price],
-    slowdown: Ratio = 0.0,
-    cores: Count = inf,
+    workload: Workload, prices: dict[Body, Price], slowdown: Ratio = 0.0, cores: Count = inf
 ) -> Graph:
     """Graph of `workload`, with stream order written out as edges.
 
@@ -168,9 +165,7 @@ def make_pace(
     if not slowdown and cores == inf:
         return None
     kernels = order.by_kernel([_slowed_share(price) for price in prices])
-    return Pace(
-        slowdown, kernels, order.is_message, cores, wiring.is_in_turn, wiring.runs
-    )
+    return Pace(slowdown, kernels, order.is_message, cores, wiring.is_in_turn, wiring.runs)
 
 
 def _slowed_share(price: Price) -> Ratio:
@@ -187,6 +182,4 @@ def raise_deadlock(workload: Workload, end: list[float]) -> None:
     """Raise DeadlockError naming ops that never ran (their end is negative)."""
     stuck = [op.name for op, time in zip(workload.ops, end, strict=True) if time < 0]
     shown = ", ".join(stuck[:5])
-    raise DeadlockError(
-        f"{len(stuck)} ops can never start (deadlock); the first are {shown}"
-    )
+    raise DeadlockError(f"{len(stuck)} ops can never start (deadlock); the first are {shown}")

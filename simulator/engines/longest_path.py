@@ -94,9 +94,7 @@ def _alone(graph: Graph) -> Times:
     return Times(ready, end, host_start=host_start)
 
 
-def _issue_together(
-    graph: Graph, index: int, ready: Seconds, host_free: list[Seconds]
-) -> Seconds:
+def _issue_together(graph: Graph, index: int, ready: Seconds, host_free: list[Seconds]) -> Seconds:
     """Advance the hosts of an op on several ranks; return when the last begins it."""
     ranks, waits = graph.ranks[index], graph.host_waits[index]
     begin = max(ready if waits else 0.0, *(host_free[rank] for rank in ranks))

@@ -13,13 +13,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from rehearsal.simulator.primitives.workload import (
-    Body,
-    Message,
-    Outline,
-    Stream,
-    Workload,
-)
+from rehearsal.simulator.primitives.workload import Body, Message, Outline, Stream, Workload
 
 T = TypeVar("T")
 _Lookup = Callable[[Sequence[Any]], Sequence[Any]]
@@ -103,9 +97,7 @@ class Order:
 
 
 _KNOWN: WeakKeyDictionary[Workload, Order] = WeakKeyDictionary()
-_KNOWN_OUTLINES: WeakKeyDictionary[Outline, tuple[Dependencies, _Lookups]] = (
-    WeakKeyDictionary()
-)
+_KNOWN_OUTLINES: WeakKeyDictionary[Outline, tuple[Dependencies, _Lookups]] = WeakKeyDictionary()
 
 
 def order_of(workload: Workload) -> Order:
@@ -125,10 +117,7 @@ def _new_order(workload: Workload) -> Order:
         found = find(len(workload.roles), *columns)
         pairs = zip(outline.places, found.is_compute, strict=True)
         kernels = [place if is_kernel else -1 for place, is_kernel in pairs]
-        _KNOWN_OUTLINES[outline] = (
-            found,
-            _Lookups(_lookup(outline.places), _lookup(kernels)),
-        )
+        _KNOWN_OUTLINES[outline] = (found, _Lookups(_lookup(outline.places), _lookup(kernels)))
     dependencies, lookups = _KNOWN_OUTLINES[outline]
     is_message = dependencies.is_sent
     if copied := _copied(workload.bodies):
@@ -159,9 +148,7 @@ def _dependencies(
     last: list[dict[str, int]] = [{} for _ in range(num_ranks)]
     is_chain = [True] * num_ranks  # so far, each op waits for the one before
     is_in_turn = True
-    for index, (stream, before, on) in enumerate(
-        zip(streams, after, ranks, strict=True)
-    ):
+    for index, (stream, before, on) in enumerate(zip(streams, after, ranks, strict=True)):
         for rank in on:
             latest, program = last[rank], programs[rank]
             if program and not (is_chain[rank] and program[-1] in before):

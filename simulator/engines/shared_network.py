@@ -69,10 +69,7 @@ class Source(Protocol):
 
 
 def simulate_shared(
-    tenant: Tenant,
-    bandwidth: Floats,
-    others: Sequence[Tenant] = (),
-    sources: Sequence[Source] = (),
+    tenant: Tenant, bandwidth: Floats, others: Sequence[Tenant] = (), sources: Sequence[Source] = ()
 ) -> Times:
     """Ready and end times of every op of a step among others.
 

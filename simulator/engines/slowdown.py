@@ -58,9 +58,7 @@ class Pacing:
         "slowed",
     )
 
-    def __init__(
-        self, clock: Clock, graph: Graph, pace: Pace, end: Callable[[int], None]
-    ) -> None:
+    def __init__(self, clock: Clock, graph: Graph, pace: Pace, end: Callable[[int], None]) -> None:
         """Prepare to pace a step's kernels.
 
         Args:

@@ -76,9 +76,7 @@ class Stretch:
         return _extra(begin, self._graph.busy[index], slowdown, beside)
 
 
-def _extra(
-    begin: Seconds, work: Seconds, slowdown: Ratio, beside: Sequence[Interval]
-) -> Seconds:
+def _extra(begin: Seconds, work: Seconds, slowdown: Ratio, beside: Sequence[Interval]) -> Seconds:
     """Extra time of work that begins at a time among messages [s]."""
     now, left, extra = begin, work, 0.0
     lost = slowdown / (1.0 + slowdown)

@@ -47,10 +47,7 @@ MEGATRON: Mapping[str, tuple[str, ...]] = {
     "parallelism.context": ("context-parallel-size",),
     "parallelism.expert": ("expert-model-parallel-size", "moe-expert-parallel-size"),
     "parallelism.expert_tensor": ("expert-tensor-parallel-size",),
-    "parallelism.expert_neighbours": (
-        "moe-flex-dispatcher-backend",
-        "moe-enable-deepep",
-    ),
+    "parallelism.expert_neighbours": ("moe-flex-dispatcher-backend", "moe-enable-deepep"),
     "parallelism.sequence": ("sequence-parallel",),
     "parallelism.async_tensor": ("tp-comm-overlap",),
     "parallelism.context_method": ("cp-comm-type",),
@@ -62,10 +59,7 @@ MEGATRON: Mapping[str, tuple[str, ...]] = {
     "parallelism.zero": ("data-parallel-sharding-strategy",),
     "parallelism.shard": ("num-distributed-optimizer-instances",),
     "parallelism.overlap_gather": ("overlap-param-gather",),
-    "parallelism.recompute": (
-        "recompute-granularity",
-        "activations-checkpoint-granularity",
-    ),
+    "parallelism.recompute": ("recompute-granularity", "activations-checkpoint-granularity"),
     "parallelism.recompute_modules": ("recompute-modules",),
     "parallelism.recompute_divided": (
         "distribute-saved-activations",
@@ -130,10 +124,7 @@ TORCHTITAN_SCHEDULES: Mapping[str, tuple[str, ...]] = {
     "zb-v": ("ZBVZeroBubble",),
     "dualpipe-v": ("DualPipeV",),
 }
-TORCH_CONTEXT: Mapping[str, tuple[str, ...]] = {
-    "ring": ("alltoall",),
-    "all-gather": ("allgather",),
-}
+TORCH_CONTEXT: Mapping[str, tuple[str, ...]] = {"ring": ("alltoall",), "all-gather": ("allgather",)}
 """Rotation methods of PyTorch's context parallelism, in torchtitan and accelerate."""
 
 DEEPSPEED: Mapping[str, str] = {

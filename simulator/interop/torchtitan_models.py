@@ -47,9 +47,7 @@ def _llama(layers: int, hidden: int, heads: int, groups: int, inner: int) -> _Sh
     }
 
 
-def _mixture(
-    shape: _Shape, experts: int, top_k: int, width: int, shared: int
-) -> _Shape:
+def _mixture(shape: _Shape, experts: int, top_k: int, width: int, shared: int) -> _Shape:
     own = {"experts": experts, "top_k": top_k, "expert_feed_forward": width}
     return {**shape, **own, "shared_experts": shared}
 
@@ -86,8 +84,6 @@ def flavor_of(shape: TransformerShape) -> tuple[str, str] | None:
 
 def _dimensions(shape: TransformerShape) -> tuple[object, ...]:
     moe = shape.experts
-    width = (
-        (moe.experts, moe.top_k, moe.expert_feed_forward) if moe else shape.feed_forward
-    )
+    width = (moe.experts, moe.top_k, moe.expert_feed_forward) if moe else shape.feed_forward
     sizes = (shape.layers, shape.hidden, shape.heads, shape.kv_heads, shape.vocabulary)
     return (*sizes, width, shape.latent or shape.head)

@@ -8,10 +8,7 @@ from rehearsal.topologies.units import Seconds
 
 
 def balanced_sizes(
-    blocks: tuple[Seconds, ...],
-    num_stages: int,
-    before: Seconds = 0.0,
-    after: Seconds = 0.0,
+    blocks: tuple[Seconds, ...], num_stages: int, before: Seconds = 0.0, after: Seconds = 0.0
 ) -> tuple[int, ...]:
     """Number of blocks in each stage when the slowest stage is fastest.
 

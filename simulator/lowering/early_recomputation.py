@@ -18,11 +18,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rehearsal.simulator.lowering.emitter import Emitter
-from rehearsal.simulator.lowering.stage_work import (
-    LoweredStage,
-    computed_share,
-    plan_passes,
-)
+from rehearsal.simulator.lowering.stage_work import LoweredStage, computed_share, plan_passes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action
 from rehearsal.simulator.primitives.workload import Body, Item, Repeat
@@ -40,9 +36,7 @@ class Backward(NamedTuple):
     before: Body | None = None
 
 
-def backward_of(
-    emitter: Emitter, plan: Plan, lowered: LoweredStage, action: Action
-) -> Backward:
+def backward_of(emitter: Emitter, plan: Plan, lowered: LoweredStage, action: Action) -> Backward:
     """Work of a backward pass whose stage may recompute early or not at all."""
     if not recomputes_apart(plan, action):
         return Backward(lowered.bodies[action.kind])
@@ -50,9 +44,7 @@ def backward_of(
     plain = emitter.made(
         ("plain", action.kind, stage),
         lambda: Body(
-            f"backward of stage {stage}",
-            "backward",
-            _without_recomputation(plan, lowered, action),
+            f"backward of stage {stage}", "backward", _without_recomputation(plan, lowered, action)
         ),
     )
     if _is_kept(plan, action):
@@ -98,9 +90,7 @@ def is_first_kept(plan: Plan) -> bool:
     return mesh.recompute == "full" and not mesh.recompute_all
 
 
-def _without_recomputation(
-    plan: Plan, lowered: LoweredStage, action: Action
-) -> tuple[Item, ...]:
+def _without_recomputation(plan: Plan, lowered: LoweredStage, action: Action) -> tuple[Item, ...]:
     """Items of a backward pass whose activations are there."""
     share, is_whole = computed_share(plan), action.kind == "B"
     items: list[Item] = [*lowered.before_backward]

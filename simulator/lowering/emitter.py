@@ -79,9 +79,7 @@ class Emitter:
         """The one body of `key`, made at its first use."""
         return self.made(key, lambda: Body(name, phase, items))
 
-    def shared(
-        self, key: Hashable, make: Callable[[], tuple[Item, ...]]
-    ) -> tuple[Item, ...]:
+    def shared(self, key: Hashable, make: Callable[[], tuple[Item, ...]]) -> tuple[Item, ...]:
         """The one tuple of items of `key`, so that they are made and priced once."""
         if key not in self._items:
             self._items[key] = make()

@@ -51,13 +51,7 @@ _ELEMENT: dict[str, int] = {
     "fixed16": 2,
     "fixed8": 1,
 }
-_STATES: dict[str, int] = {
-    "adam": 2,
-    "adagrad": 1,
-    "momentum": 1,
-    "muon": 1,
-    "sgd": 0,
-}
+_STATES: dict[str, int] = {"adam": 2, "adagrad": 1, "momentum": 1, "muon": 1, "sgd": 0}
 _NARROW: dict[str, Bytes] = {"adam-8bit": 2 * (1 + 4 / 256), "adafactor": 0.0}
 """Bytes of states that have a format of their own, per parameter.
 
@@ -137,12 +131,7 @@ def working_bytes(optimizer: str) -> Bytes:
 
 
 def optimizer_traffic(
-    optimizer: str,
-    precision: str,
-    gradient: str,
-    history: int = 0,
-    *,
-    has_master: bool = True,
+    optimizer: str, precision: str, gradient: str, history: int = 0, *, has_master: bool = True
 ) -> Bytes:
     """Bytes that an optimizer step moves per parameter [B].
 

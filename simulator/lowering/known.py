@@ -71,9 +71,7 @@ def known_stages(
     tables = (
         plan.model,
         plan.batch,
-        mesh
-        if mesh.order == ORDERS[0]
-        else mesh.model_copy(update={"order": ORDERS[0]}),
+        mesh if mesh.order == ORDERS[0] else mesh.model_copy(update={"order": ORDERS[0]}),
         plan.training,
         plan.synchronization,
         plan.stage_times,
@@ -82,9 +80,7 @@ def known_stages(
     return _stages(_Cut(model, sizes, tables, nodes, plan))
 
 
-def known_workload(
-    plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule
-) -> Workload:
+def known_workload(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule) -> Workload:
     """Result of `lower`, the same object for equal work."""
     step = _Step(stages, rows, plan)
     is_long = sum(map(len, rows)) > _LONGEST

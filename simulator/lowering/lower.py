@@ -26,9 +26,7 @@ from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Role, Workload
 
 
-def lower(
-    plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule | None = None
-) -> Workload:
+def lower(plan: Plan, stages: tuple[LoweredStage, ...], rows: Schedule | None = None) -> Workload:
     """Workload of one training step, folded to one pipeline rank each.
 
     Args:

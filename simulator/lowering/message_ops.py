@@ -93,9 +93,7 @@ class _Part(NamedTuple):
 
 _Step = tuple[_Part, ...]  # parts that begin together
 # Variants of a plan that differ in hardware share one workload.
-_KNOWN: WeakKeyDictionary[Workload, dict[tuple[object, ...], Written]] = (
-    WeakKeyDictionary()
-)
+_KNOWN: WeakKeyDictionary[Workload, dict[tuple[object, ...], Written]] = WeakKeyDictionary()
 
 
 def written_out(
@@ -140,9 +138,7 @@ def _written_out(workload: Workload, writer: _Writer) -> Written:
         for step in placed[key]:
             first = len(ops)
             for body, stream in step:
-                ops.append(
-                    Op(op.name, op.ranks, stream or op.stream, body, after, host_waits)
-                )
+                ops.append(Op(op.name, op.ranks, stream or op.stream, body, after, host_waits))
             after, host_waits = tuple(range(first, len(ops))), False
     sent = {
         body: _sent(body, tuple(workload.roles[rank] for rank in ranks))
@@ -179,15 +175,12 @@ class _Writer:
             return empty * walk[0].is_sent + parts + empty * walk[-1].is_sent
         return parts or [(_Part(body),)]
 
-    def placed(
-        self, body: Body, steps: list[_Step], ranks: tuple[int, ...]
-    ) -> list[_Step]:
+    def placed(self, body: Body, steps: list[_Step], ranks: tuple[int, ...]) -> list[_Step]:
         """A body's steps at a place, where each message has a body of its own."""
         if body not in self._repeating:
             return [tuple(self._at(part, ranks) for part in step) for step in steps]
         own = [
-            tuple(_Part(self._copy(part, ranks), stream) for part, stream in step)
-            for step in steps
+            tuple(_Part(self._copy(part, ranks), stream) for part, stream in step) for step in steps
         ]
         parts = tuple(part.body for step in own for part in step)
         self.merged.append(Merged(body, parts))
@@ -210,9 +203,7 @@ class _Writer:
             self.senders[copy] = ranks
         return copy
 
-    def _walk(
-        self, items: tuple[Item, ...], phase: Phase, calls: int = 1
-    ) -> Iterator[_Leaf]:
+    def _walk(self, items: tuple[Item, ...], phase: Phase, calls: int = 1) -> Iterator[_Leaf]:
         """Items in order; repetitions with messages are written out or merged."""
         for item in items:
             if not (isinstance(item, Repeat) and self._has_sent(item)):

@@ -109,12 +109,7 @@ def _backward(plan: Plan, low: LoweredStage) -> tuple[Chunk, ...]:
 
 
 def emit_pair(
-    emitter: Emitter,
-    rank: int,
-    forward: OverlappedPass,
-    backward: OverlappedPass,
-    *,
-    waits: bool,
+    emitter: Emitter, rank: int, forward: OverlappedPass, backward: OverlappedPass, *, waits: bool
 ) -> Iterator[Action]:
     """Emit two passes in turns, and yield each of them when it is through.
 

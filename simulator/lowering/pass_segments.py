@@ -113,8 +113,6 @@ def items_of(run: Run, phase: Phase) -> Iterator[Item]:
 
 def _has_message(item: Repeat) -> bool:
     return any(
-        _has_message(inner)
-        if isinstance(inner, Repeat)
-        else isinstance(inner, Message | Beside)
+        _has_message(inner) if isinstance(inner, Repeat) else isinstance(inner, Message | Beside)
         for inner in item.items
     )

@@ -9,26 +9,11 @@ from typing import NamedTuple, Protocol
 from rehearsal.models.model import Layer
 from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.overlapped_passes import (
-    OverlappedPass,
-    PassChunks,
-    emit_pair,
-)
-from rehearsal.simulator.lowering.plain_passes import (
-    Links,
-    PlainPasses,
-    links_of,
-    stream_of,
-)
+from rehearsal.simulator.lowering.overlapped_passes import OverlappedPass, PassChunks, emit_pair
+from rehearsal.simulator.lowering.plain_passes import Links, PlainPasses, links_of, stream_of
 from rehearsal.simulator.lowering.plan_schedule import pairs_of
-from rehearsal.simulator.lowering.replicas.divided_neurons import (
-    emit_portions,
-    left_portions,
-)
-from rehearsal.simulator.lowering.stage_work import (
-    LoweredStage,
-    sends_parts,
-)
+from rehearsal.simulator.lowering.replicas.divided_neurons import emit_portions, left_portions
+from rehearsal.simulator.lowering.stage_work import LoweredStage, sends_parts
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import computed_fill
 from rehearsal.simulator.primitives.schedules.actions import Action, Schedule
@@ -79,12 +64,7 @@ class Passes(Protocol):
         """
 
     def emit(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit a pass, under its own name as key.
 
@@ -164,9 +144,7 @@ class _Program(NamedTuple):
             bodies.append(step.stages[action.stage].bodies[action.kind])
             if receiver is not None:
                 bodies.append(self._send_body(action, receiver))
-        plain = PlainPasses(
-            links, self.rank, start, stop, before, self.is_waiting, self.is_single
-        )
+        plain = PlainPasses(links, self.rank, start, stop, before, self.is_waiting, self.is_single)
         self.emitter.emit_plain(plain, bodies)
         return plain.behind
 
@@ -215,9 +193,7 @@ class _Program(NamedTuple):
             return sums
         key, body = ("send", action), self._send_body(action, receiver)
         name, after = f"send {action}", (action, *sums)
-        self.emitter.emit(
-            key, Draft(name, (self.rank,), stream_of(action), body, after)
-        )
+        self.emitter.emit(key, Draft(name, (self.rank,), stream_of(action), body, after))
         return (*sums, key) if self.is_waiting else sums
 
     def _send_body(self, action: Action, receiver: int) -> Body:

@@ -39,9 +39,7 @@ class Links:
     rows: Schedule
     places: Mapping[_Pass, int]
     _last: dict[int, Row] = field(default_factory=dict)
-    _distinct: dict[tuple[int, int, int], Mapping[Action, int | None]] = field(
-        default_factory=dict
-    )
+    _distinct: dict[tuple[int, int, int], Mapping[Action, int | None]] = field(default_factory=dict)
 
     def receiver(self, action: Action) -> int | None:
         """The other rank to which a pass sends its output, if any."""
@@ -49,9 +47,7 @@ class Links:
         if kind == "W":
             return None
         target = (
-            (stage + 1, kind, microbatch)
-            if kind == "F"
-            else self._backward(stage - 1, microbatch)
+            (stage + 1, kind, microbatch) if kind == "F" else self._backward(stage - 1, microbatch)
         )
         rank = self.places.get(target)
         return None if rank == self.places[action] else rank
@@ -62,9 +58,7 @@ class Links:
         if kind == "W":
             return ((stage, "I", microbatch),)
         sender = (
-            (stage - 1, kind, microbatch)
-            if kind == "F"
-            else self._backward(stage + 1, microbatch)
+            (stage - 1, kind, microbatch) if kind == "F" else self._backward(stage + 1, microbatch)
         )
         place = self.places.get(sender)
         if place is None:
@@ -148,9 +142,7 @@ class PlainPasses(NamedTuple):
         numbers.following.update(zip(row, starts[1:], strict=True))
         return starts[-1]
 
-    def append_to(
-        self, ops: list[OutlinedOp], places: Sequence[int], numbers: Numbers
-    ) -> None:
+    def append_to(self, ops: list[OutlinedOp], places: Sequence[int], numbers: Numbers) -> None:
         """Write out the ops.
 
         Args:

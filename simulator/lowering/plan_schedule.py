@@ -23,9 +23,7 @@ _LONGEST = 20_000  # passes forward of a schedule that is worth its memory
 _known_schedule = lru_cache(maxsize=32)(schedule)
 
 
-def rows_of(
-    plan: Plan, times: Times | None = None, *, microbatches: int | None = None
-) -> Schedule:
+def rows_of(plan: Plan, times: Times | None = None, *, microbatches: int | None = None) -> Schedule:
     """The plan's schedule, one row per pipeline rank.
 
     Args:

@@ -7,11 +7,7 @@ from dataclasses import dataclass, replace
 
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.work import Casts, ExpertShare, Share
-from rehearsal.simulator.lowering.formats import (
-    cast_reads,
-    dispatch_bytes,
-    element_bytes,
-)
+from rehearsal.simulator.lowering.formats import cast_reads, dispatch_bytes, element_bytes
 from rehearsal.simulator.lowering.layers.context import ContextOptions
 from rehearsal.simulator.lowering.layers.early_stop import stops
 from rehearsal.simulator.lowering.layers.fp8_scales import agreed_scales
@@ -29,12 +25,7 @@ from rehearsal.simulator.lowering.replicas.divided_neurons import (
 )
 from rehearsal.simulator.lowering.replicas.held_parameters import Held, added
 from rehearsal.simulator.lowering.replicas.tables import divide_tables
-from rehearsal.simulator.lowering.stages import (
-    Stage,
-    cut,
-    expert_parameters,
-    layer_parameters,
-)
+from rehearsal.simulator.lowering.stages import Stage, cut, expert_parameters, layer_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
 from rehearsal.simulator.planning.plan import Plan
@@ -109,9 +100,7 @@ def lower_stages(
             continue
         runs = stage.runs()
         passes = tuple((known[layer], count) for layer, count in runs)
-        by_zero = added(
-            (held[layer][0], held[layer][1].times(count)) for layer, count in runs
-        )
+        by_zero = added((held[layer][0], held[layer][1].times(count)) for layer, count in runs)
         replicated_held = added((0, each) for each in by_zero.values())[0]
         behind_it = Held(portions.parameters if portions else 0.0)
         before: tuple[Item, ...] = (HostTask("batch and loss", "pass"),)
@@ -157,8 +146,7 @@ def _held(plan: Plan, layer: Layer, *, has_copy: bool) -> tuple[int, Held]:
     settings = layer_settings(plan.parallelism, layer)
     degrees = plan.parallelism.tensor, settings.expert
     return settings.zero, Held(
-        layer_parameters(layer, *degrees, is_tied_copy=has_copy),
-        expert_parameters(layer, *degrees),
+        layer_parameters(layer, *degrees, is_tied_copy=has_copy), expert_parameters(layer, *degrees)
     )
 
 

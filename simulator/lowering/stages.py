@@ -42,9 +42,7 @@ class Stage:
 
 
 @lru_cache(maxsize=64)
-def cut(
-    model: Model, num_stages: int, sizes: tuple[int, ...] | None = None
-) -> tuple[Stage, ...]:
+def cut(model: Model, num_stages: int, sizes: tuple[int, ...] | None = None) -> tuple[Stage, ...]:
     """The model's stages.
 
     Args:
@@ -150,9 +148,7 @@ def frozen_weights(
     """
     if not layer.frozen:
         return 0.0, 0.0
-    sizes = [
-        (op, element * local_parameters(op, tensor, expert)) for op in layer.frozen
-    ]
+    sizes = [(op, element * local_parameters(op, tensor, expert)) for op in layer.frozen]
     sizes += [
         (op.matrix, (op.stored_bytes - element) * op.weights(tensor, expert))
         for op in layer.operators

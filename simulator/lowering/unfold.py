@@ -59,9 +59,7 @@ class _Piece:
 def unfold(workload: Workload, degrees: Degrees) -> Workload:
     """The same step with all ranks that a role stands for written out."""
     mesh = _Mesh(degrees)
-    roles = tuple(
-        rank for role in workload.roles for rank in degrees.roles(role.pipeline)
-    )
+    roles = tuple(rank for role in workload.roles for rank in degrees.roles(role.pipeline))
     steps = {body: _split(body) for body in {op.body for op in workload.ops}}
     pieces: list[_Piece] = []
     finals: list[dict[int, set[int]]] = []  # per folded op: rank -> its last pieces
@@ -127,9 +125,7 @@ class _Mesh:
             for index in indices
         }
 
-    def groups(
-        self, roles: tuple[int, ...], axis: Axis | None
-    ) -> list[tuple[int, ...]]:
+    def groups(self, roles: tuple[int, ...], axis: Axis | None) -> list[tuple[int, ...]]:
         """Rank sets that run an item together."""
         span = self.degrees.span(axis) if axis else Span(1, 1)
         return [

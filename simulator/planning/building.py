@@ -19,21 +19,12 @@ from rehearsal.models.lstm import with_cells
 from rehearsal.models.mixture import ExpertLinear
 from rehearsal.models.model import Layer, Model
 from rehearsal.models.multi_token import with_mtp_layers
-from rehearsal.models.operators import (
-    BatchedProduct,
-    Embedding,
-    Linear,
-    Operator,
-    Split,
-)
+from rehearsal.models.operators import BatchedProduct, Embedding, Linear, Operator, Split
 from rehearsal.models.quantization import BLOCKWISE_4_BIT, with_quantized_weights
 from rehearsal.models.recurrence import ChunkedScan
 from rehearsal.simulator.planning.captures import model_of_capture, traced_precision
 from rehearsal.simulator.planning.model_source import ModelSource, model_source
-from rehearsal.simulator.planning.tables.index import (
-    ModelSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.index import ModelSection, TrainingSection
 from rehearsal.topologies import catalogue
 
 _LORA_KEYS = ("adapter_matrices", "quantization", "double_quantization")
@@ -71,9 +62,7 @@ def _built(section: ModelSection, source: ModelSource) -> Model:
             is_fused=section.kernels == "engine",
         )
     elif section.adapter_matrices is not None:
-        raise ValueError(
-            "adapter_matrices: LoRA targets require adapter_rank (lora_rank)"
-        )
+        raise ValueError("adapter_matrices: LoRA targets require adapter_rank (lora_rank)")
     try:
         return _quantized(model, section, source)
     except ConfigError as error:
@@ -136,11 +125,7 @@ def _quantized(model: Model, section: ModelSection, source: ModelSource) -> Mode
 
 
 def with_usual_kernels(
-    model: Model,
-    section: ModelSection,
-    training: TrainingSection,
-    device: str,
-    stages: int,
+    model: Model, section: ModelSection, training: TrainingSection, device: str, stages: int
 ) -> Model:
     """A network with the kernels that are usual on a device, where a plan names none.
 
@@ -214,9 +199,7 @@ def _divided(model: Model) -> dict[str, int]:
         for name, count in _division(operator, is_transformer=is_transformer).items():
             counts[name] = gcd(counts.get(name, count), count)  # blocks may differ
     if "qkv" in counts and is_transformer:
-        counts["kv_heads"] = gcd(*map(_kv_heads, operators)) or _packed(
-            operators, counts
-        )
+        counts["kv_heads"] = gcd(*map(_kv_heads, operators)) or _packed(operators, counts)
     following = _FOLLOWING if is_transformer else ()
     return {name: count for name, count in counts.items() if name not in following}
 

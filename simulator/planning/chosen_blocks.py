@@ -53,9 +53,7 @@ def _part(text: str, count: int) -> range:
     match = _PART.fullmatch(text)
     if match is None:
         raise ValueError(f"'{text}' is neither an index nor a slice")
-    number, first, end, step = (
-        int(bound) if bound else None for bound in match.groups()
-    )
+    number, first, end, step = (int(bound) if bound else None for bound in match.groups())
     if number is None:
         return range(count)[first:end:step]
     return range(count)[number : number + 1 or None]
@@ -85,9 +83,7 @@ def stage_sizes(parallelism: ParallelismSection, model: Model) -> tuple[int, ...
 
 
 @lru_cache(maxsize=256)
-def _told_apart(
-    model: Model, rules: tuple[LayerSection, ...], sizes: tuple[int, ...]
-) -> Model:
+def _told_apart(model: Model, rules: tuple[LayerSection, ...], sizes: tuple[int, ...]) -> Model:
     count = model.num_blocks
     chosen = [_chosen(rule, count, sizes) for rule in rules]
     known: dict[tuple[Layer, tuple[int, ...]], Layer] = {}
@@ -97,9 +93,7 @@ def _told_apart(
         if layer.role != "block":
             layers.append(layer)
             continue
-        rules_of_block = tuple(
-            place for place, blocks in enumerate(chosen) if number in blocks
-        )
+        rules_of_block = tuple(place for place, blocks in enumerate(chosen) if number in blocks)
         made = known.setdefault(
             (layer, rules_of_block),
             replace(layer, choices=rules_of_block) if rules_of_block else layer,

@@ -89,9 +89,7 @@ def _with_cores(device: Device, cores: int | None) -> Device:
     return replace(device, peak=peak, num_units=cores)
 
 
-def _network_link(
-    network: NetworkSection, device: Device, cluster: ClusterSection
-) -> Link:
+def _network_link(network: NetworkSection, device: Device, cluster: ClusterSection) -> Link:
     """Link of an adapter, which gets no more than the slots of a node's GPUs carry.
 
     A bandwidth of the plan's own is taken as it is. All hosts of a node copy.

@@ -14,9 +14,7 @@ def on_a_switch(plan: Plan) -> Plan:
     """The plan on a switch without cross traffic; unchanged if that is not valid."""
     changes: dict[str, Any] = {"cluster.node": None, "cluster.background": None}
     if network := plan.cluster.network:
-        changes["cluster.network"] = network.model_dump(
-            include=_OF_NICS, exclude_none=True
-        )
+        changes["cluster.network"] = network.model_dump(include=_OF_NICS, exclude_none=True)
     try:
         return plan.replace(changes)
     except RehearsalError:

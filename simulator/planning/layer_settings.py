@@ -97,15 +97,11 @@ def holds(rule: LayerSection, place: int, layer: Layer) -> bool:
     return not rule.counts_blocks or place in layer.choices
 
 
-def layers_by_neurons(
-    parallelism: ParallelismSection, model: Model
-) -> tuple[Layer, ...]:
+def layers_by_neurons(parallelism: ParallelismSection, model: Model) -> tuple[Layer, ...]:
     """Layers whose neurons the replicas divide, in forward order."""
     if not parallelism.layers:
         return ()
-    return tuple(
-        layer for layer in model.layers if layer_settings(parallelism, layer).neurons
-    )
+    return tuple(layer for layer in model.layers if layer_settings(parallelism, layer).neurons)
 
 
 def portion_rule(parallelism: ParallelismSection, model: Model) -> LayerSection | None:

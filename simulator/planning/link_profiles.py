@@ -60,7 +60,5 @@ def _is_default(name: str, device: Device) -> bool:
     """Whether a profile is some device's own, and not one that a user picked."""
     return name in profile_names() and (
         name == device.profile
-        or any(
-            catalogue.device(each).profile == name for each in catalogue.device_names()
-        )
+        or any(catalogue.device(each).profile == name for each in catalogue.device_names())
     )

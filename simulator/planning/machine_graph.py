@@ -19,11 +19,7 @@ from rehearsal.simulator.planning.graph_defaults import completed, family_of
 from rehearsal.simulator.planning.hardware import build_cluster
 from rehearsal.simulator.planning.host_memory import HOST_MEMORY, through_host
 from rehearsal.simulator.planning.node_file import NodeFile
-from rehearsal.simulator.planning.tables.cluster import (
-    ClusterSection,
-    NetworkSection,
-    NodeSection,
-)
+from rehearsal.simulator.planning.tables.cluster import ClusterSection, NetworkSection, NodeSection
 from rehearsal.simulator.planning.tables.network_value_types import Cable, End
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.topologies import catalogue
@@ -55,9 +51,7 @@ def sheet_rates(cluster: ClusterSection) -> Rates:
     """Rates of the data sheets: bandwidth times efficiency [B/s]."""
     built = build_cluster(cluster)
     network, fabric = built.network, built.fabric
-    return Rates(
-        network.efficiency * network.bandwidth, fabric.efficiency * fabric.bandwidth
-    )
+    return Rates(network.efficiency * network.bandwidth, fabric.efficiency * fabric.bandwidth)
 
 
 def has_graph(cluster: ClusterSection) -> bool:
@@ -66,11 +60,7 @@ def has_graph(cluster: ClusterSection) -> bool:
 
 
 def build_machine(
-    cluster: ClusterSection,
-    rates: Rates | None = None,
-    *,
-    seed: int = 0,
-    has_others: bool = False,
+    cluster: ClusterSection, rates: Rates | None = None, *, seed: int = 0, has_others: bool = False
 ) -> Machine | Wiring | None:
     """Graph of a plan's devices; None where the plan names none.
 
@@ -106,9 +96,7 @@ def build_machine(
 _known_machine = lru_cache(maxsize=4)(Machine)
 
 
-def build_wiring(
-    cluster: ClusterSection, rates: Rates | None = None, *, seed: int = 0
-) -> Wiring:
+def build_wiring(cluster: ClusterSection, rates: Rates | None = None, *, seed: int = 0) -> Wiring:
     """Network between a plan's nodes, and its routes.
 
     A plan without a graph between its nodes has a star, or a host alone.
@@ -131,9 +119,7 @@ def build_wiring(
 @lru_cache(maxsize=8)
 def _wiring(network: Network, section: NetworkSection, seed: int) -> Wiring:
     factors = {
-        link: cable.factor
-        for cable in section.degraded
-        for link in links_of(network, cable.link)
+        link: cable.factor for cable in section.degraded for link in links_of(network, cable.link)
     }
     gone = [link for ends in section.failed for link in links_of(network, ends)]
     return Wiring(
@@ -145,9 +131,7 @@ def _wiring(network: Network, section: NetworkSection, seed: int) -> Wiring:
     )
 
 
-def build_network(
-    cluster: ClusterSection, section: NetworkSection, rates: Rates
-) -> Network:
+def build_network(cluster: ClusterSection, section: NetworkSection, rates: Rates) -> Network:
     """Graph between the nodes, without what has failed.
 
     Args:

@@ -31,9 +31,7 @@ def possible_sizes(
     pipeline = parallelism.pipeline
     most = samples // (_PER_RANK * pipeline) if pipeline > 1 else samples
     for size in _divisors(samples):
-        if size <= most and not any(
-            batch_faults(with_size(batch, size), parallelism, data)
-        ):
+        if size <= most and not any(batch_faults(with_size(batch, size), parallelism, data)):
             yield size
 
 

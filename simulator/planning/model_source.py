@@ -6,10 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rehearsal.models.captured.file import LARGEST, is_capture
-from rehearsal.models.huggingface.checkpoint_format import (
-    CheckpointFormat,
-    checkpoint_format,
-)
+from rehearsal.models.huggingface.checkpoint_format import CheckpointFormat, checkpoint_format
 from rehearsal.models.huggingface.hub import CONFIG, config_path
 from rehearsal.models.repositories import (
     catalogue_name,

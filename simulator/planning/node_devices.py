@@ -17,9 +17,7 @@ EVEN = {"cluster.stragglers": None, "cluster.jitter": None, "cluster.pauses": No
 """Changes to a plan that make all of its nodes identical."""
 
 
-def straggler_nodes(
-    cluster: ClusterSection,
-) -> Iterator[tuple[StragglerSection, Sequence[int]]]:
+def straggler_nodes(cluster: ClusterSection) -> Iterator[tuple[StragglerSection, Sequence[int]]]:
     """Each straggler entry with its nodes; a `share` takes the last unclaimed nodes."""
     free = list(range(cluster.nodes))
     for each in cluster.stragglers:

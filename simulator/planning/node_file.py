@@ -8,11 +8,7 @@ from typing import NamedTuple
 
 from rehearsal.topologies import catalogue
 from rehearsal.topologies.hardware import Device
-from rehearsal.topologies.node_files.inside import (
-    Inside,
-    NodeFileError,
-    nvlink_groups,
-)
+from rehearsal.topologies.node_files.inside import Inside, NodeFileError, nvlink_groups
 from rehearsal.topologies.node_files.reading import read_node
 from rehearsal.topologies.units import BytesPerSecond, Ratio
 

@@ -31,10 +31,7 @@ from rehearsal.simulator.planning.libraries import (
 from rehearsal.simulator.planning.micro_batches import settled_batch, with_size
 from rehearsal.simulator.planning.nvlink_domains import host_level_key
 from rehearsal.simulator.planning.plan_file import PlanFile
-from rehearsal.simulator.planning.rules.checks import (
-    faults_between,
-    settled,
-)
+from rehearsal.simulator.planning.rules.checks import faults_between, settled
 from rehearsal.simulator.planning.tables.index import (
     BatchSection,
     ClusterSection,
@@ -80,9 +77,7 @@ class Plan(PlanFile):
     batch: BatchSection
     parallelism: ParallelismSection = Field(default_factory=ParallelismSection)
     training: TrainingSection = Field(default_factory=TrainingSection)
-    synchronization: SynchronizationSection = Field(
-        default_factory=SynchronizationSection
-    )
+    synchronization: SynchronizationSection = Field(default_factory=SynchronizationSection)
     stage_times: StageTimesSection | None = None
     device_step: DeviceStepSection | None = None
     cluster: ClusterSection
@@ -259,9 +254,7 @@ class Plan(PlanFile):
         It covers derived values and the contents of referenced files. Defaults are
         excluded, so a key added in a later release does not change existing hashes.
         """
-        tables = self.model_dump(
-            by_alias=True, exclude_none=True, exclude_defaults=True
-        )
+        tables = self.model_dump(by_alias=True, exclude_none=True, exclude_defaults=True)
         if "algorithm" not in self.synchronization.model_fields_set:
             tables.get("synchronization", {}).pop("algorithm", None)
         text = to_toml(fingerprinted(self.written(tables)))

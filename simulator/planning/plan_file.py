@@ -14,11 +14,7 @@ from rehearsal.simulator.planning.tables.aliases import canonical_tables, spelli
 from rehearsal.simulator.planning.tables.index import TEXTS, plan_keys
 from rehearsal.simulator.planning.tables.section import Section, SettledSection
 from rehearsal.simulator.planning.text.dumping import without_empty
-from rehearsal.simulator.planning.text.file_references import (
-    anchored,
-    files_of,
-    held_files,
-)
+from rehearsal.simulator.planning.text.file_references import anchored, files_of, held_files
 from rehearsal.simulator.planning.text.hints import unknown_path
 from rehearsal.simulator.planning.text.overrides import (
     Override,
@@ -27,12 +23,7 @@ from rehearsal.simulator.planning.text.overrides import (
     parse_override,
 )
 from rehearsal.simulator.planning.text.python_values import builtin
-from rehearsal.simulator.planning.text.reading import (
-    Kind,
-    located,
-    read_mapping,
-    read_sections,
-)
+from rehearsal.simulator.planning.text.reading import Kind, located, read_mapping, read_sections
 from rehearsal.topologies.text_files import HeldFile, from_disk
 
 
@@ -51,9 +42,7 @@ class PlanFile(SettledSection):
     _files: tuple[HeldFile, ...] = PrivateAttr(default=())
     kind: ClassVar[Kind]
     title: str = Field(default="", description="Title shown in reports.")
-    description: str = Field(
-        default="", description="Free-form description of the plan."
-    )
+    description: str = Field(default="", description="Free-form description of the plan.")
 
     @classmethod
     def load(cls, path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Self:
@@ -140,11 +129,7 @@ class PlanFile(SettledSection):
                 changes[keys[0]] = value
             elif keys:
                 remedy = f'use the dotted key, as in replace({{"{keys[0]}": ...}})'
-                faults.append(
-                    Fault(
-                        name, f"is ambiguous: it could be {' or '.join(keys)}", remedy
-                    )
-                )
+                faults.append(Fault(name, f"is ambiguous: it could be {' or '.join(keys)}", remedy))
             else:
                 faults.append(unknown_path(name))
         if faults:
@@ -160,9 +145,7 @@ class PlanFile(SettledSection):
         tables = {
             name: table
             for name, table in getattr(self, "read_tables", {}).items()
-            if name in unchanged
-            and isinstance(table, Section)
-            and not files_of(name, table)
+            if name in unchanged and isinstance(table, Section) and not files_of(name, table)
         }
         given = self.model_dump(
             by_alias=True, exclude=set(tables), exclude_unset=True, exclude_none=True

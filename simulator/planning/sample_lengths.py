@@ -71,9 +71,7 @@ def _longest(plan: Plan, samples: int) -> tuple[Ratio, Ratio]:
     mean, deviation = plan.batch.mean_length, plan.batch.length_deviation
     assert mean is not None
     variation = 0.5 if deviation is None else deviation / mean
-    return _moments(
-        mean / build_model(plan.model).tokens_per_sample, variation, samples
-    )
+    return _moments(mean / build_model(plan.model).tokens_per_sample, variation, samples)
 
 
 @lru_cache(maxsize=256)

@@ -36,34 +36,25 @@ def with_whole_layers(model: Model, rules: tuple[LayerSection, ...]) -> Model:
     """
     if not any(rule.tensor for rule in rules):
         return model
-    known = {
-        layer: _whole(layer) if _is_whole(layer, rules) else layer
-        for layer in model.layers
-    }
+    known = {layer: _whole(layer) if _is_whole(layer, rules) else layer for layer in model.layers}
     return replace(model, layers=tuple(known[layer] for layer in model.layers))
 
 
 def _is_whole(layer: Layer, rules: tuple[LayerSection, ...]) -> bool:
     """Whether a table says that every tensor rank has a layer whole."""
-    return any(
-        rule.tensor and holds(rule, place, layer) for place, rule in enumerate(rules)
-    )
+    return any(rule.tensor and holds(rule, place, layer) for place, rule in enumerate(rules))
 
 
 def _whole(layer: Layer) -> Layer:
     """A layer whose operators nobody divides."""
     operators = tuple(
-        operator
-        if operator.split is Split.NONE
-        else replace(operator, split=Split.NONE)  # type: ignore[type-var]  # all are
+        operator if operator.split is Split.NONE else replace(operator, split=Split.NONE)  # type: ignore[type-var]  # all are
         for operator in layer.operators
     )
     return replace(layer, operators=operators)
 
 
-def whole_layer_faults(
-    parallelism: ParallelismSection, model: Model
-) -> Iterator[Fault]:
+def whole_layer_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
     """Faults where a layer cannot be whole."""
     rules = parallelism.layers
     for index, rule in enumerate(rules):

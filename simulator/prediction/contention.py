@@ -18,12 +18,7 @@ from rehearsal.simulator.engines.network.background import pulses, stream
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.traffic import Traffic
-from rehearsal.simulator.engines.shared_network import (
-    Sendable,
-    Source,
-    Tenant,
-    simulate_shared,
-)
+from rehearsal.simulator.engines.shared_network import Sendable, Source, Tenant, simulate_shared
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import BackgroundSection
@@ -69,9 +64,7 @@ def simulate_contended(
 
 
 def simulate_row(
-    row: Sequence[Traffic],
-    background: Iterable[BackgroundSection],
-    builder: TrafficBuilder,
+    row: Sequence[Traffic], background: Iterable[BackgroundSection], builder: TrafficBuilder
 ) -> list[Seconds]:
     """End of each of some collectives that run one after the other [s].
 
@@ -146,9 +139,7 @@ class _Expanded(NamedTuple):
 
 
 def _among(
-    tenant: Tenant,
-    background: Iterable[BackgroundSection],
-    builder: TrafficBuilder,
+    tenant: Tenant, background: Iterable[BackgroundSection], builder: TrafficBuilder
 ) -> Times:
     router, per_node = builder.router, builder.hosts.per_node
     place = Place(router, limits=builder.limits)

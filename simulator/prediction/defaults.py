@@ -127,9 +127,7 @@ def _memory_savers(plan: Plan) -> Iterator[Plan]:
             yield plan.with_divided_states(stage, group)
 
 
-def _fitting(
-    plan: Plan, sizes: list[int], accepts: Callable[[Plan], bool]
-) -> list[Plan]:
+def _fitting(plan: Plan, sizes: list[int], accepts: Callable[[Plan], bool]) -> list[Plan]:
     """The plan at each of `sizes` whose memory is accepted, the largest first.
 
     Memory grows with the size, so bisection finds the first one. The largest is tried

@@ -60,9 +60,7 @@ def check_search_effort(plan: Plan) -> None:
     check_limits([_effort(blocks, _SEARCHED_LAYER, "model.layers", cause, remedy)])
 
 
-def _effort(
-    count: int, rates: tuple[float, float], key: str, cause: str, remedy: str
-) -> Effort:
+def _effort(count: int, rates: tuple[float, float], key: str, cause: str, remedy: str) -> Effort:
     return Effort(count * rates[0], key, cause, remedy, count * rates[1])
 
 

@@ -6,11 +6,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.effort import check_effort
 from rehearsal.simulator.prediction.results.of_step import predict_step
-from rehearsal.simulator.prediction.results.prediction import (
-    ENGINES,
-    Engine,
-    Prediction,
-)
+from rehearsal.simulator.prediction.results.prediction import ENGINES, Engine, Prediction
 from rehearsal.simulator.process.collector import collector_paused
 from rehearsal.topologies.profile import Profile
 

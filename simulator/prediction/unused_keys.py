@@ -54,8 +54,7 @@ _REQUIREMENTS = (
         lambda plan: plan.parallelism.tensor > 1,
         "there is no tensor parallelism",
         {
-            "parallelism": "overlap_tensor async_tensor scatter_sends"
-            " recompute_divided",
+            "parallelism": "overlap_tensor async_tensor scatter_sends recompute_divided",
             "training": "loss_parallel",
         },
     ),
@@ -112,9 +111,7 @@ _REQUIREMENTS = (
         {"training": "convolution channels_last"},
     ),
     _Requirement(
-        lambda plan: (
-            plan.build_cluster().devices_per_node > 1 or plan.cluster.has_graph
-        ),
+        lambda plan: plan.build_cluster().devices_per_node > 1 or plan.cluster.has_graph,
         "each node has one device",
         {"cluster": "fabric switch_sums"},
     ),
@@ -197,9 +194,7 @@ def unused_keys(plan: Plan, engine: Engine = "event", seed: int = 0) -> dict[str
     return unused | _tried(plan, uncertain, outcome)
 
 
-def unused_keys_of(
-    plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]
-) -> dict[str, str]:
+def unused_keys_of(plan: _AnyPlan, to_json: Callable[[_AnyPlan], dict[str, Any]]) -> dict[str, str]:
     """The same for a collective or a similarity search, which `to_json` predicts."""
     keys = [key for key in _written(plan) if not key.is_in(_ALWAYS_USED)]
     cluster: ClusterSection = vars(plan)["cluster"]
@@ -213,10 +208,7 @@ def _written(table: Any, path: tuple[str | int, ...] = ()) -> Iterator[_Key]:
     for attribute, field in type(table).model_fields.items():
         if attribute not in table.model_fields_set:
             continue
-        value, key = (
-            getattr(table, attribute),
-            _Key((*path, field.alias or attribute), field),
-        )
+        value, key = (getattr(table, attribute), _Key((*path, field.alias or attribute), field))
         if key.name in ARRAYS:
             for index, entry in enumerate(value):
                 yield _Key((*key.path, index), None)
@@ -241,9 +233,7 @@ def _is_quick(plan: Plan) -> bool:
     if not (plan.is_run or plan.cluster.has_graph or plan.cluster.shared_cores):
         return True
     sync = plan.synchronization
-    period = max(
-        sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound
-    )
+    period = max(sync.period * sync.global_period, sync.n_push, sync.n_fetch, sync.bound)
     steps = period * plan.num_microbatches
     return plan.world_size <= _MOST_DEVICES and steps <= _MOST_STEPS
 
@@ -273,9 +263,7 @@ def _tried(
     return unused
 
 
-def _is_unused(
-    key: _Key, own: _Outcome, changed: Callable[[Any], _Outcome | None]
-) -> bool:
+def _is_unused(key: _Key, own: _Outcome, changed: Callable[[Any], _Outcome | None]) -> bool:
     """Whether the outcome is the same without a key.
 
     A key that states the value that is derived anyway counts as used.

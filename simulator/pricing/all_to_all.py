@@ -13,16 +13,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    maximum,
-    minimum,
-)
-from rehearsal.simulator.pricing.link_fits import (
-    link_fit,
-    link_fits,
-    long_rate,
-    node_rate,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
+from rehearsal.simulator.pricing.link_fits import link_fit, link_fits, long_rate, node_rate
 from rehearsal.simulator.pricing.placement import Group, group, ranks_per_node
 from rehearsal.simulator.primitives.mesh import Degrees, Span
 from rehearsal.simulator.primitives.workload import Axis
@@ -31,9 +23,7 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Count
 
 
-def exchange_group(
-    axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile
-) -> Group:
+def exchange_group(axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile) -> Group:
     """Worst-placed group of an axis, all exchanging everything at once.
 
     1 / bandwidth = max(1 / rate of the fabric, leaves / rate of the adapters)

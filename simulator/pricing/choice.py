@@ -15,11 +15,7 @@ from functools import lru_cache, reduce
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
 from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_number,
-    maximum,
-    minimum,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import is_number, maximum, minimum
 from rehearsal.simulator.pricing.mpi import mpi_algorithm
 from rehearsal.simulator.pricing.nccl.constants import PROTOCOLS
 from rehearsal.simulator.pricing.nccl.model import (
@@ -32,14 +28,7 @@ from rehearsal.simulator.pricing.nccl.model import (
 from rehearsal.simulator.pricing.nccl.rccl import expected_time
 from rehearsal.simulator.pricing.nccl.search import Place, communicator, lasting
 from rehearsal.simulator.pricing.placement import Group
-from rehearsal.simulator.pricing.textbook import (
-    ANYTHING,
-    AUTO,
-    NEVER,
-    Allowed,
-    Way,
-    ways,
-)
+from rehearsal.simulator.pricing.textbook import ANYTHING, AUTO, NEVER, Allowed, Way, ways
 from rehearsal.topologies.units import Bytes, Seconds
 
 _BY_SWITCHES = frozenset({"in-network", "nvls-tree"})
@@ -47,9 +36,7 @@ _DOUBLE_TREES = frozenset({"double-binary-tree", "nvls-tree"})
 _RELAYED = ("ring", "tree")
 
 
-def choose(
-    pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING
-) -> Way:
+def choose(pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING) -> Way:
     """The way in which a collective is run.
 
     Args:
@@ -66,17 +53,13 @@ def choose(
     if best is None or best.time == NEVER:
         ranks = f"{int(group.num_ranks)} ranks"
         under = f" with protocol {allowed.protocol}" if allowed.protocol else ""
-        raise ValueError(
-            f"{allowed.algorithm} {pattern} does not support {ranks}{under}"
-        )
+        raise ValueError(f"{allowed.algorithm} {pattern} does not support {ranks}{under}")
     if allowed.algorithm == AUTO and not allowed.protocol:
         return _with_protocol(best, size, _expected(pattern, size, group))
     return best
 
 
-def _with_protocol(
-    way: Way, size: Bytes, expected: Mapping[str, Sequence[Estimate]]
-) -> Way:
+def _with_protocol(way: Way, size: Bytes, expected: Mapping[str, Sequence[Estimate]]) -> Way:
     """The same under the protocol that NCCL takes, where several were fitted as one."""
     if way.protocol not in PROTOCOLS or way.algorithm not in expected:
         return way
@@ -167,9 +150,7 @@ def _least(pattern: Pattern, name: str, size: Bytes, group: Group) -> Seconds:
 
 
 @lru_cache(maxsize=1024)
-def _known_least(
-    pattern: Pattern, size: Bytes, group: Communicator
-) -> dict[str, Seconds]:
+def _known_least(pattern: Pattern, size: Bytes, group: Communicator) -> dict[str, Seconds]:
     """Least time that NCCL expects of each algorithm under any protocol."""
     known = _estimates(pattern, known_size(size, group), group)
     return {name: min(each.time(size) for each in own) for name, own in known.items()}
@@ -183,9 +164,7 @@ def _communicator(place: Place) -> Communicator:
 _known_communicator = lru_cache(maxsize=1024)(communicator)
 
 
-def _expected(
-    pattern: Pattern, size: Bytes, group: Group
-) -> dict[str, tuple[Estimate, ...]]:
+def _expected(pattern: Pattern, size: Bytes, group: Group) -> dict[str, tuple[Estimate, ...]]:
     """What NCCL expects of each algorithm; nothing where it does not choose."""
     if pattern not in PASSES or group.place is None:
         return {}
@@ -205,11 +184,7 @@ def _estimates(
 
 
 def _priced(
-    pattern: Pattern,
-    size: Bytes,
-    group: Group,
-    allowed: Allowed,
-    expected: Sequence[Estimate],
+    pattern: Pattern, size: Bytes, group: Group, allowed: Allowed, expected: Sequence[Estimate]
 ) -> list[Way]:
     """Ways of one algorithm: by the fits that were made for it, else as expected.
 
@@ -235,9 +210,7 @@ def _priced(
             if each.algorithm in _DOUBLE_TREES:
                 time = maximum(time, latency + _tree_nic_time(size, group))
             name, steps = found[0].algorithm, found[0].steps
-            known.append(
-                Way(name, each.protocol, time, steps, is_expected=True, latency=latency)
-            )
+            known.append(Way(name, each.protocol, time, steps, is_expected=True, latency=latency))
     return known
 
 

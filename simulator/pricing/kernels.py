@@ -153,8 +153,7 @@ class Achieved:
             is_old=not self._has_tensor_cores,
             tiles=_PACKED if is_packed else 1,
             is_on_tensor_cores=not self.is_vector,
-            has_image_kernels=self.is_vector
-            or (is_in_order and self.profile.has_image_kernels),
+            has_image_kernels=self.is_vector or (is_in_order and self.profile.has_image_kernels),
             is_early=not self.is_vector and self.device.architecture in _EARLY,
         )
 
@@ -186,9 +185,7 @@ def formula_time(work: Work, achieved: Achieved) -> Seconds:
     if work.kind != "memory":
         is_loss = work.kind == "loss"
         efficiency = profile.loss_efficiency if is_loss else profile.scores_efficiency
-    return starting + memory_time(
-        work.size, efficiency * achieved.device.memory_bandwidth
-    )
+    return starting + memory_time(work.size, efficiency * achieved.device.memory_bandwidth)
 
 
 def _attention_time(work: Work, attended: Attended, achieved: Achieved) -> Seconds:
@@ -227,10 +224,7 @@ def _product_time(work: Work, achieved: Achieved) -> Seconds:
         limit = profile.attention_sustained
         sustained = where(limit > 0, limit, 1.0)
     else:
-        rate, sustained = (
-            peak * achieved.product_efficiency,
-            profile.sustained_efficiency,
-        )
+        rate, sustained = (peak * achieved.product_efficiency, profile.sustained_efficiency)
     if work.kind == "matrix":
         rate = where(_is_misaligned(work), achieved.vector_rate, rate)
     formula = grouped_time if work.kind == "grouped" else matrix_time

@@ -90,9 +90,7 @@ def _rates(device: Same, profile: Same, *peaks: FlopPerSecond) -> Achieved:
     return Achieved(device.value, profile.value, *peaks)
 
 
-def known_kernels(
-    rates: Achieved, table: KernelTable | None, factor: Ratio
-) -> KnownItems:
+def known_kernels(rates: Achieved, table: KernelTable | None, factor: Ratio) -> KnownItems:
     """Kernel prices found so far; layouts that differ in PP or DP size share kernels.
 
     Args:

@@ -54,9 +54,7 @@ class _Stack(NamedTuple):
     is_one_program: bool
 
 
-def layered_profile(
-    plan: Plan, device: Device, values: Values | None = None
-) -> Profile:
+def layered_profile(plan: Plan, device: Device, values: Values | None = None) -> Profile:
     """Profile that prices a plan; the same object for equal arguments.
 
     Args:
@@ -137,9 +135,7 @@ def with_measured_links(profile: Profile, device: Device) -> Profile:
 
 
 @lru_cache(maxsize=128)
-def _composed(
-    base: Same, same: Same, stack: _Stack, *given: tuple[str, float]
-) -> Profile:
+def _composed(base: Same, same: Same, stack: _Stack, *given: tuple[str, float]) -> Profile:
     profile: Profile = base.value
     device = _identified(same.value)
     values = {**default_values(), **profile.parameters, **dict(given)}
@@ -158,9 +154,7 @@ def _composed(
         del fields["elementwise_slowdown"]
     if "attention_efficiency" in profile.stated:
         del fields["attention_slowdown"]
-    own: dict[str, Any] = {
-        n: v for n, v in (fields | site).items() if n not in profile.stated
-    }
+    own: dict[str, Any] = {n: v for n, v in (fields | site).items() if n not in profile.stated}
     return replace(profile, parameters=values, is_layered=True, **own)
 
 

@@ -41,9 +41,7 @@ def link_fit(link: Link, profile: Profile) -> LinkFit:
         )
     if fitted is None:
         latency = link.latency
-        fit = LinkFit(
-            efficiency=link.efficiency, start=latency, hop=latency, transfer=latency
-        )
+        fit = LinkFit(efficiency=link.efficiency, start=latency, hop=latency, transfer=latency)
         return _in_training(fit, link, profile)
     return _in_training(_moved(fitted, link), link, profile)
 
@@ -115,9 +113,7 @@ def as_measured(cluster: Cluster, profile: Profile) -> Cluster:
     )
 
 
-def host_rate(
-    cluster: Cluster, profile: Profile, *, is_collective: bool
-) -> BytesPerSecond:
+def host_rate(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
     """Most that a node sends, or receives, however fast its cables are [B/s].
 
     Over TCP, collectives of several GPUs per node get less than a link carries, and
@@ -139,9 +135,7 @@ def host_rate(
     return minimum(rate, nics * network.collective_rate / profile.tcp_slowdown)
 
 
-def node_rate(
-    cluster: Cluster, profile: Profile, *, is_collective: bool
-) -> BytesPerSecond:
+def node_rate(cluster: Cluster, profile: Profile, *, is_collective: bool) -> BytesPerSecond:
     """Bandwidth of all NICs of a node in one direction, within `host_rate` [B/s]."""
     nics = cluster.adapters_per_node * adapter_rate(cluster.network, profile)
     return minimum(nics, host_rate(cluster, profile, is_collective=is_collective))

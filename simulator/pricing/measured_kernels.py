@@ -57,9 +57,7 @@ def roofline(flop: Flop, size: Bytes, table: KernelTable) -> Seconds:
     return table.start + max(flop / table.rate, size / table.bandwidth)
 
 
-def _time(
-    sizes: Sequence[float], points: Sequence[Point], table: KernelTable
-) -> Seconds:
+def _time(sizes: Sequence[float], points: Sequence[Point], table: KernelTable) -> Seconds:
     """Time of one kernel, from its dimensions, FLOP and bytes."""
     *dims, flop, size = sizes
     expected = roofline(flop, size, table)

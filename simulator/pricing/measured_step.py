@@ -40,11 +40,7 @@ def paced(plan: Plan, pricer: Pricer) -> Pricer:
     if measured is None:
         return pricer
     hostless = replace(
-        pricer.profile,
-        host_forward=0.0,
-        host_backward=0.0,
-        host_pass=0.0,
-        host_step=0.0,
+        pricer.profile, host_forward=0.0, host_backward=0.0, host_pass=0.0, host_step=0.0
     )
     alone = replace(pricer, lateness=1.0)  # as it was measured
     time = measured.time - _pulled_before(plan, alone)
@@ -79,16 +75,12 @@ def priced_step(plan: Plan, pricer: Pricer) -> Seconds:
     T = m Σ over layers (forward + backward) + optimizer
     """
     share_of_step = make_share(plan)
-    share = Share(
-        plan.batch.micro, element=share_of_step.element, gradient=share_of_step.gradient
-    )
+    share = Share(plan.batch.micro, element=share_of_step.element, gradient=share_of_step.gradient)
     model = plan.build_model()
     passes = {layer: plan_passes(plan, layer, share) for layer in set(model.layers)}
     times = _layer_times(passes, pricer)
     training = plan.training
-    traffic = optimizer_traffic(
-        training.optimizer, training.precision, training.gradient_precision
-    )
+    traffic = optimizer_traffic(training.optimizer, training.precision, training.gradient_precision)
     update = pricer.kernel_time(memory_work("optimizer", traffic * model.parameters))
     num_microbatches = plan.device_step.micro_batches if plan.device_step else 1
     return num_microbatches * sum(times[layer] for layer in model.layers) + update
@@ -106,9 +98,7 @@ _KNOWN: dict[int, _Known] = {}
 _MOST = 64  # networks
 
 
-def _layer_times(
-    passes: Mapping[Layer, Passes], pricer: Pricer
-) -> Mapping[Layer, Seconds]:
+def _layer_times(passes: Mapping[Layer, Passes], pricer: Pricer) -> Mapping[Layer, Seconds]:
     """Device times of layers, which rows of one device and network share [s]."""
     key = min(map(id, passes))
     constants = (

@@ -84,9 +84,7 @@ def mpi_algorithm(
     return _FOR_ANY_NUMBER.get(name, name)
 
 
-def _of_open_mpi(
-    pattern: Pattern, size: Bytes, num_ranks: Count, num_nodes: Count
-) -> str | None:
+def _of_open_mpi(pattern: Pattern, size: Bytes, num_ranks: Count, num_nodes: Count) -> str | None:
     match pattern:
         case "all-reduce":
             rules = _APART if num_nodes == num_ranks else _SHARED
@@ -102,9 +100,7 @@ def _of_open_mpi(
     return _up_to(size, sizes)
 
 
-def _of_mpich(
-    pattern: Pattern, size: Bytes, num_ranks: Count, *, is_power: bool
-) -> str | None:
+def _of_mpich(pattern: Pattern, size: Bytes, num_ranks: Count, *, is_power: bool) -> str | None:
     match pattern:
         case "all-reduce":
             # Every rank needs a number, of 4 B, to sum by itself.
@@ -128,6 +124,5 @@ _MPICH_BROADCASTS: Sizes = (("12 KiB", "binomial"), (_ANY, _PARTS))
 def _up_to(size: Bytes, sizes: Sizes) -> str:
     """Algorithm of the first size that is larger."""
     return next(
-        (name for most, name in sizes[:-1] if size < parse_quantity(most, "B")),
-        sizes[-1][1],
+        (name for most, name in sizes[:-1] if size < parse_quantity(most, "B")), sizes[-1][1]
     )

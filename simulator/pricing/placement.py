@@ -183,11 +183,7 @@ class Group:
 
 
 def group(
-    axis: Axis,
-    degrees: Degrees,
-    cluster: Cluster,
-    profile: Profile,
-    pair: tuple[int, int] = (0, 1),
+    axis: Axis, degrees: Degrees, cluster: Cluster, profile: Profile, pair: tuple[int, int] = (0, 1)
 ) -> Group:
     """Ring of the worst-placed group of `axis`, all communicating at once.
 
@@ -227,17 +223,12 @@ def placed_group(placed: Placement, cluster: Cluster, profile: Profile) -> Group
     cluster = as_measured(cluster, profile)
     axis, size, num_nodes, crosses, sharing, leaving, senders = placed
     adapters = _adapters(cluster, axis, sharing)
-    fabrics = [
-        _along_axes(fit, cluster.fabric, size)
-        for fit in link_fits(cluster.fabric, profile)
-    ]
+    fabrics = [_along_axes(fit, cluster.fabric, size) for fit in link_fits(cluster.fabric, profile)]
     networks = link_fits(cluster.network, profile)
     reached = cable_share(cluster.fabric, size)
     inside = long_rate(fabrics[0], cluster.fabric)
     copied = host_rate(cluster, profile, is_collective=axis != "pipeline") / sharing
-    carried = [
-        minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks
-    ]
+    carried = [minimum(long_rate(fit, cluster.network) * adapters, copied) for fit in networks]
     outside = [minimum(inside, rate) for rate in carried]
     fabric, network = fabrics[0], networks[0]
     near = maximum(fabric.hop, posting_time(cluster))
@@ -318,9 +309,7 @@ def _along_axes(fit: LinkFit, fabric: Link, num_ranks: Count) -> LinkFit:
 def _inside(fabric: Link, fits: Sequence[LinkFit]) -> Inside:
     """Links inside a node; ranks send all twice where no switch adds."""
     adds = [long_rate(fit, fabric) for fit in fits if "in-network" in fit.algorithms]
-    sends = [
-        long_rate(fit, fabric) for fit in fits if "in-network" not in fit.algorithms
-    ]
+    sends = [long_rate(fit, fabric) for fit in fits if "in-network" not in fit.algorithms]
     rate = reduce(maximum, sends or adds)
     return Inside(fits[0].hop, rate, reduce(maximum, adds) if adds else rate / 2)
 
@@ -387,9 +376,7 @@ def ranks_per_node(span: Span, per_node: Count) -> Count:
     return inside if is_whole else 1
 
 
-def spread(
-    axis: Axis, degrees: Degrees, per_node: int, pair: tuple[int, int]
-) -> Spread:
+def spread(axis: Axis, degrees: Degrees, per_node: int, pair: tuple[int, int]) -> Spread:
     """How the worst-placed group of an axis lies on nodes.
 
     A block of ranks that neither fills nodes nor divides one
@@ -423,9 +410,7 @@ def _is_apart(first: Count, last: Count, plane: Count, per_node: int) -> bool:
     )
 
 
-def _num_leaving(
-    pair: tuple[int, int], degrees: Degrees, per_node: int, *, is_duplex: bool
-) -> int:
+def _num_leaving(pair: tuple[int, int], degrees: Degrees, per_node: int, *, is_duplex: bool) -> int:
     """Most transfers between two stages that leave one node, or that enter one.
 
     The placement of replicas repeats after at most as many as a node has GPUs. Two

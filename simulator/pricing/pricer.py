@@ -15,19 +15,10 @@ from rehearsal.models.mixture import ROUTING
 from rehearsal.models.work import Work
 from rehearsal.simulator.cost_models.collectives.options import Options
 from rehearsal.simulator.cost_models.collectives.use import algorithm_for
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    minimum,
-)
-from rehearsal.simulator.cost_models.formulas.messages import (
-    exchange_time,
-    transfer_time,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import minimum
+from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
 from rehearsal.simulator.pricing.all_to_all import exchange_group
-from rehearsal.simulator.pricing.choice import (
-    algorithm_on_graph,
-    choose,
-    chosen_time,
-)
+from rehearsal.simulator.pricing.choice import algorithm_on_graph, choose, chosen_time
 from rehearsal.simulator.pricing.host_rates import host_rates
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time
 from rehearsal.simulator.pricing.known_groups import (
@@ -49,21 +40,9 @@ from rehearsal.simulator.pricing.placement import (
     ranks_per_node,
     spread,
 )
-from rehearsal.simulator.pricing.price import (
-    Price,
-    blocking,
-    in_a_row,
-    kernel,
-    message,
-)
+from rehearsal.simulator.pricing.price import Price, blocking, in_a_row, kernel, message
 from rehearsal.simulator.pricing.servers import Servers
-from rehearsal.simulator.pricing.textbook import (
-    AUTO,
-    Allowed,
-    Way,
-    runs_gloo,
-    usual_algorithm,
-)
+from rehearsal.simulator.pricing.textbook import AUTO, Allowed, Way, runs_gloo, usual_algorithm
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.primitives.workload import (
     FEW_BYTES,
@@ -126,9 +105,7 @@ class Pricer:
     _repeated: dict[tuple[int, Phase], tuple[tuple[Item, ...], Price]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
-    _of_items: KnownItems = field(
-        default_factory=KnownItems, init=False, repr=False, compare=False
-    )
+    _of_items: KnownItems = field(default_factory=KnownItems, init=False, repr=False, compare=False)
     _of_kernels: KnownItems = field(init=False, repr=False, compare=False)
     _factor: Ratio = field(init=False, repr=False, compare=False)
     _times: dict[tuple[object, ...], Seconds] = field(
@@ -329,9 +306,7 @@ class Pricer:
             return Allowed(offered=offered)
         if item.axis != "data" or item.pattern != "all-reduce":
             return Allowed(name)
-        inside = ranks_per_node(
-            self.degrees.placed("data"), self.cluster.devices_per_node
-        )
+        inside = ranks_per_node(self.degrees.placed("data"), self.cluster.devices_per_node)
         options = Options(per_node=inside)  # type: ignore[arg-type]  # a whole number
         if name == AUTO:
             name = usual_algorithm(item.pattern, self.cluster, self.profile)
@@ -347,12 +322,7 @@ class Pricer:
         if item.pattern in {"push", "pull"}:
             return Way("sharded", "simple", self._served_time(item), 1)
         item = self._as_run(item)
-        return _known_choice(
-            item.pattern,
-            item.size,
-            self.group(item),
-            self.allowed(item),
-        )
+        return _known_choice(item.pattern, item.size, self.group(item), self.allowed(item))
 
     def way_of(self, item: Message, algorithm: str) -> Way:
         """How a collective of one plan runs on the ideal switch by an algorithm."""
@@ -398,9 +368,7 @@ class Pricer:
     def _new_group(self, axis: Axis, pair: tuple[int, int], pattern: Pattern) -> Group:
         if pattern == "all-to-all":
             return exchange_group(axis, self.degrees, self.cluster, self.profile)
-        placed = _placement(
-            axis, pair, pattern, self.degrees, self.cluster.devices_per_node
-        )
+        placed = _placement(axis, pair, pattern, self.degrees, self.cluster.devices_per_node)
         rings = self._groups.rings
         found = rings.get(placed)
         if found is None:

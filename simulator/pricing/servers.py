@@ -25,16 +25,9 @@ from dataclasses import dataclass, field, replace
 
 from rehearsal.models.model import Model
 from rehearsal.simulator.cost_models.formulas.exchanges import server_exchange
-from rehearsal.simulator.cost_models.formulas.servers import (
-    host_copy_time,
-    summing_time,
-)
+from rehearsal.simulator.cost_models.formulas.servers import host_copy_time, summing_time
 from rehearsal.simulator.lowering.formats import element_bytes
-from rehearsal.simulator.lowering.replicas.compression import (
-    Gradients,
-    compressing,
-    sent_bytes,
-)
+from rehearsal.simulator.lowering.replicas.compression import Gradients, compressing, sent_bytes
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import SumPlace
@@ -232,9 +225,7 @@ def plan_servers(plan: Plan, cluster: Cluster, profile: Profile) -> Servers | No
         profile=profile,
         held=held_parts(sizes, count) if is_whole else (1 / count,) * count,
         servers=busy_servers(sizes, count) if is_whole else float(count),
-        parts=copies
-        if synchronization.sum_on == "devices"
-        else busy_servers(sizes, int(copies)),
+        parts=copies if synchronization.sum_on == "devices" else busy_servers(sizes, int(copies)),
         element=element_bytes(plan.training.precision),
         whole=size / sent_bytes(synchronization, gradients),
         compressing=sum(work.size for work in works) / size,

@@ -23,10 +23,7 @@ from rehearsal.simulator.cost_models.formulas.all_reduces import (
     rings_over_rings,
     switches_and_trees,
 )
-from rehearsal.simulator.cost_models.formulas.collectives import (
-    collective_time,
-    grain_of,
-)
+from rehearsal.simulator.cost_models.formulas.collectives import collective_time, grain_of
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.cost_models.formulas.gathers import chain_over_nodes
 from rehearsal.simulator.pricing.nccl.constants import PIECE
@@ -88,9 +85,7 @@ class Allowed(NamedTuple):
 ANYTHING = Allowed()
 
 
-def candidates(
-    pattern: Pattern, algorithm: str, offered: Sequence[str] = ()
-) -> list[Algorithm]:
+def candidates(pattern: Pattern, algorithm: str, offered: Sequence[str] = ()) -> list[Algorithm]:
     """Rows of the table that are asked for.
 
     Raises:
@@ -157,9 +152,7 @@ class Way(NamedTuple):
     latency: Seconds = 0.0
 
 
-def ways(
-    pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING
-) -> Iterator[Way]:
+def ways(pattern: Pattern, size: Bytes, group: Group, allowed: Allowed = ANYTHING) -> Iterator[Way]:
     """All that is allowed.
 
     Args:

@@ -321,9 +321,7 @@ class Workload:
             yield self.bodies[place], ranks, count
 
 
-def flatten(
-    items: tuple[Item, ...], phase: Phase
-) -> Iterator[tuple[Leaf | Beside, Phase]]:
+def flatten(items: tuple[Item, ...], phase: Phase) -> Iterator[tuple[Leaf | Beside, Phase]]:
     """Parts of `items`, repetitions written out, each with its phase."""
     for item in items:
         if isinstance(item, Repeat):

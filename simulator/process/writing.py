@@ -129,9 +129,7 @@ class Draft:
 
     def place(self, *, is_whole: bool) -> Path:
         """Where content belongs: beside an older file if it is a part, else there."""
-        assert self._whole is not None, (
-            "only text that is written to a file has a destination path"
-        )
+        assert self._whole is not None, "only text that is written to a file has a destination path"
         is_beside = not is_whole and self._whole.exists()
         return self._path if is_beside and self._path else self._whole
 

@@ -69,8 +69,7 @@ def test_a_prediction_without_contention_is_too_fast(predicted, other, share):
 
 
 @pytest.mark.parametrize(
-    "kind",
-    ["ring", "wheel", "star", "random", "tree", "halving-doubling", "parameter-server"],
+    "kind", ["ring", "wheel", "star", "random", "tree", "halving-doubling", "parameter-server"]
 )
 def test_each_topology_and_algorithm_is_within_the_bound(predicted, kind):
     errors = [
@@ -96,9 +95,7 @@ def test_constants_come_from_two_hosts_only():
 def test_a_wrong_order_costs_the_factor_predicted():
     rows = {row["name"]: row for row in read("ring-orders")["row"]}
     for case in ring_orders.CASES:
-        right, wrong = (
-            run(case.job(order), "event").step_time for order in ("auto", case.wrong)
-        )
+        right, wrong = (run(case.job(order), "event").step_time for order in ("auto", case.wrong))
         measured = rows[case.name]["measured_factor"]
         assert wrong / right == pytest.approx(measured, rel=FACTOR), case.name
 

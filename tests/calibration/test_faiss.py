@@ -4,11 +4,7 @@ import sys
 
 import pytest
 
-from rehearsal.calibration.similarity_search.running import (
-    MAX_DEVICES,
-    MAX_VECTORS,
-    run_search,
-)
+from rehearsal.calibration.similarity_search.running import MAX_DEVICES, MAX_VECTORS, run_search
 from rehearsal.calibration.similarity_search.text import search_text
 from rehearsal.simulator.errors import MissingOptional, PlanError
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
@@ -40,9 +36,7 @@ def test_one_search_predicts_another(plan):
     measured = run_search(other)
     assert 1 <= measured.imbalance < 3
     # Other tests share the processor's caches, which slows either search.
-    assert measured.predicted.query_time_s == pytest.approx(
-        measured.query_time_s, rel=0.6
-    )
+    assert measured.predicted.query_time_s == pytest.approx(measured.query_time_s, rel=0.6)
     assert "measured scan rate" in search_text(measured)
 
 

@@ -56,8 +56,7 @@ def test_known_constants_come_back():
     made = replace(
         kernels,
         kernels=tuple(
-            each._replace(time=float(time))
-            for each, time in zip(rows, times, strict=True)
+            each._replace(time=float(time)) for each, time in zip(rows, times, strict=True)
         ),
     )
     assert made.fit("attention") == pytest.approx(truth, rel=1e-3)

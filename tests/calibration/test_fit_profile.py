@@ -39,19 +39,12 @@ GPT = {
     "batch": {"global": 16, "micro": 2},
     "parallelism": {"recompute": "full"},
     "training": {"precision": "fp16"},
-    "cluster": {
-        "device": "a100-sxm4-80gb",
-        "devices_per_node": 4,
-        "fabric": "nvlink-3",
-    },
+    "cluster": {"device": "a100-sxm4-80gb", "devices_per_node": 4, "fabric": "nvlink-3"},
 }
 CHANGES = [
     {"parallelism.tensor": tensor, "parallelism.pipeline": pipeline, **more}
     for tensor, pipeline in ((1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4))
-    for more in (
-        {},
-        {"model.hidden": 4096, "batch.micro": 4, "model.sequence_length": 2048},
-    )
+    for more in ({}, {"model.hidden": 4096, "batch.micro": 4, "model.sequence_length": 2048})
 ]
 MOVED = {
     "matrix_efficiency": (0.7, 0.95, 0.8),
@@ -76,11 +69,7 @@ def declaration():
             for name, (low, high, start) in MOVED.items()
         ),
         fixed=tuple(
-            Fixed(
-                name=name,
-                text=f"{value!r} {unit_of(name)}".removesuffix(" 1"),
-                why="a test",
-            )
+            Fixed(name=name, text=f"{value!r} {unit_of(name)}".removesuffix(" 1"), why="a test")
             for name, value in known.items()
             if name not in MOVED
         ),
@@ -104,11 +93,7 @@ def rows_of(structures, profile):
     )
 
 
-TRUTH = {
-    "matrix_efficiency": 0.88,
-    "host_forward": 71e-6,
-    "links.nvlink-3.transfer": 310e-6,
-}
+TRUTH = {"matrix_efficiency": 0.88, "host_forward": 71e-6, "links.nvlink-3.transfer": 310e-6}
 
 
 def test_known_constants_come_back(declaration, structures):
@@ -134,8 +119,7 @@ def test_a_wild_row_bends_little(declaration, structures):
 def test_the_same_rows_give_the_same_file(declaration, structures):
     truth = with_constants(declaration.start_profile(), TRUTH)
     texts = [
-        profile_text(fit(declaration, rows_of(structures, truth)), "2026-01-01")
-        for _ in range(2)
+        profile_text(fit(declaration, rows_of(structures, truth)), "2026-01-01") for _ in range(2)
     ]
     assert texts[0] == texts[1]
     table = tomllib.loads(texts[0])
@@ -169,9 +153,7 @@ def test_a_profile_keeps_what_it_adds_to_one_that_is_fitted():
     fitted = replace(load_profile("h100"), attention_efficiency=0.4, host_pass=0.5)
     found = rebased("h100-llm-foundry", fitted)
     assert found.host_pass == 0.5
-    assert (
-        found.software == load_profile("h100-llm-foundry").software != fitted.software
-    )
+    assert found.software == load_profile("h100-llm-foundry").software != fitted.software
     with pytest.raises(UnknownProfileError, match="is not based on 'h100'"):
         rebased("a100", fitted)
 
@@ -181,10 +163,7 @@ def test_many_profiles_at_once_equal_each_alone(structures):
     values = np.array([0.6, 0.7, 0.8])
     together = with_constants(profile, {"matrix_efficiency": values})
     for one in structures:
-        alone = [
-            one.step_times(replace(profile, matrix_efficiency=float(v)))[0]
-            for v in values
-        ]
+        alone = [one.step_times(replace(profile, matrix_efficiency=float(v)))[0] for v in values]
         assert one.step_times(together, 3) == pytest.approx(alone, rel=1e-12)
 
 
@@ -229,11 +208,7 @@ def test_only_fit_rows_are_lowered(tmp_path):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        (
-            "[fixed.host_step]",
-            "[fixed.step]",
-            "fixed.step: is not a profile constant",
-        ),
+        ("[fixed.host_step]", "[fixed.step]", "fixed.step: is not a profile constant"),
         ('low = "0.2"', 'low = "0.95"', "needs 0 < low < start < high"),
         ('low = "0.2"', 'low = "20 GB"', "'20 GB' is a data size"),
         ('low = "0.2"', "", "fitted.scores_efficiency.low: is missing"),

@@ -52,8 +52,7 @@ def site(tmp_path: Path) -> Path:
 def test_small_runs_recover_a_site(tmp_path: Path, site: Path) -> None:
     truth = tmp_path / "truth.toml"
     truth.write_text(
-        'basis = "b"\nbase = "h100"\n'
-        '[parameters]\n"site.compute" = 1.15\n"site.network" = 2.4\n'
+        'basis = "b"\nbase = "h100"\n[parameters]\n"site.compute" = 1.15\n"site.network" = 2.4\n'
     )
     runs = [(plan, time(using(plan, truth))) for plan in (on(1, 8), on(4), on(1))]
     calibrate(runs).save(site)
@@ -112,9 +111,7 @@ def test_contention_on_a_graph_is_not_counted_twice(site: Path) -> None:
 
 
 def test_own_profile_is_kept(site: Path) -> None:
-    site.write_text(
-        '# mine\nbasis = "b"\nbase = "h100"\n[constants]\nmatrix_efficiency = 0.4\n'
-    )
+    site.write_text('# mine\nbasis = "b"\nbase = "h100"\n[constants]\nmatrix_efficiency = 0.4\n')
     plan = using(on(1, 4), site)
     measured = 1.2 * time(plan)
     for _ in range(2):  # the same run again changes nothing
@@ -130,16 +127,11 @@ def test_own_profile_is_kept(site: Path) -> None:
 def test_peak_memory(site: Path) -> None:
     peak = 1.05 * simulate(NODE).memory_peak_bytes
     calibrate([(NODE, f"{time(NODE)} s, {peak:.0f} B")]).save(site)
-    assert simulate(using(NODE, site)).memory_peak_bytes == pytest.approx(
-        peak, rel=1e-3
-    )
+    assert simulate(using(NODE, site)).memory_peak_bytes == pytest.approx(peak, rel=1e-3)
 
 
 def test_tcp_fallback_is_named() -> None:
-    tcp = {
-        "cluster.network.link": "ethernet-100",
-        "cluster.network.adapters_per_node": 1,
-    }
+    tcp = {"cluster.network.link": "ethernet-100", "cluster.network.adapters_per_node": 1}
     found = calibrate([(on(2), time(on(2).replace(tcp)))])
     assert "fell back to TCP" in found.runs[0].causes[0]
     assert "Warning: run 1" in found.text()
@@ -151,9 +143,7 @@ def test_plans_of_two_devices_are_refused() -> None:
         calibrate([(NODE, 1.0), (other, 2.0)])
 
 
-def test_nccl_tests_combine_in_both_orders(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nccl_tests_combine_in_both_orders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("plan.toml").write_text(on(2).dump())
     rows = []
@@ -171,9 +161,7 @@ def test_nccl_tests_combine_in_both_orders(
     run = ["calibrate", "--from-run", "plan.toml", f"{measured} s"]
     assert exit_code([*run, "--set", "cluster.profile=a.toml", "--out", "a.toml"]) == 0
     assert exit_code([*run, "--out", "b.toml"]) == 0
-    assert (
-        exit_code([*links, "--set", "cluster.profile=b.toml", "--out", "b.toml"]) == 0
-    )
+    assert exit_code([*links, "--set", "cluster.profile=b.toml", "--out", "b.toml"]) == 0
     one, other = (tmp_path / name for name in ("a.toml", "b.toml"))
     assert time(using(on(2), other)) == pytest.approx(measured, rel=0.02)
     assert time(using(on(32), one)) == pytest.approx(time(using(on(32), other)))

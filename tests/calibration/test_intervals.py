@@ -7,23 +7,12 @@ import numpy as np
 import pytest
 
 from rehearsal.calibration.scoring import predictions
-from rehearsal.calibration.scoring.conformal import (
-    coverage,
-    ends,
-    interval,
-    left_out,
-    shortest,
-)
+from rehearsal.calibration.scoring.conformal import coverage, ends, interval, left_out, shortest
 from rehearsal.calibration.scoring.coverage import pool_of
 from rehearsal.calibration.scoring.intervals import measured_errors, table_text
 from rehearsal.calibration.scoring.score import score_files
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
-from rehearsal.simulator.prediction.intervals.published import (
-    FILE,
-    FORMAT,
-    parse,
-    published,
-)
+from rehearsal.simulator.prediction.intervals.published import FILE, FORMAT, parse, published
 from rehearsal.simulator.prediction.intervals.regimes import REGIMES
 
 ROOT = Path(__file__).parents[2]
@@ -101,12 +90,8 @@ def test_stored_intervals_follow_from_the_stored_errors(kind):
     table = STORED["kinds"][kind]
     assert table.keys() - {"twice_at"} == {"low", "high", "covered", "errors"}
     pool = pool_of(kind, published().errors)
-    assert ends(table["errors"], pool) == pytest.approx(
-        (table["low"], table["high"]), abs=0.000501
-    )
-    assert table["covered"] == pytest.approx(
-        coverage(table["errors"], pool), abs=0.0006
-    )
+    assert ends(table["errors"], pool) == pytest.approx((table["low"], table["high"]), abs=0.000501)
+    assert table["covered"] == pytest.approx(coverage(table["errors"], pool), abs=0.0006)
     # Between 0.85 and 0.95 is what is aimed at; new rows may move a kind a little,
     # and one source moves a regime of five or six by a sixth.
     assert (0.75 if kind in REGIMES else 0.8) <= table["covered"] <= 0.98

@@ -103,8 +103,6 @@ def test_a_published_table_is_scored_without_its_source(tmp_path):
 def test_the_manual_counts_the_constants_fitted_on_step_times():
     declared = (PUBLISHED.parent / "fits" / "kernels").glob("*.toml")
     tables = [tomllib.loads(path.read_text("utf-8")) for path in declared]
-    others = sum(
-        len(table["steps"]["constants"]) for table in tables if "steps" in table
-    )
+    others = sum(len(table["steps"]["constants"]) for table in tables if "steps" in table)
     page = (Path(__file__).parents[2] / "docs" / "accuracy.md").read_text("utf-8")
     assert f"{len(fitted_names()) + others} constants" in page

@@ -11,9 +11,7 @@ from rehearsal.calibration.nccl_tests.links import fit_log
 from rehearsal.calibration.nccl_tests.log import read_log
 from rehearsal.simulator.output.reporting.notes import link_notes
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 
 # 8 A100 over NVSwitch: `a100-1x8-nvlink` of calibration/published/nccl-tests.csv.
 MEASURED = {

@@ -5,11 +5,7 @@ from pathlib import Path
 import pytest
 
 from rehearsal.calibration.score_files.files import read_score_files
-from rehearsal.calibration.scoring.memory import (
-    left_out_coverage,
-    peak_error,
-    peak_ratios,
-)
+from rehearsal.calibration.scoring.memory import left_out_coverage, peak_error, peak_ratios
 from rehearsal.calibration.scoring.score import row_plan, score_files
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.fit import PEAK_ERROR, fit
@@ -37,9 +33,7 @@ def test_a_large_source_does_not_set_the_interval_alone():
 
 
 @pytest.mark.parametrize(("tensor", "pipeline", "data", "micro", "batch"), RAN_OUT)
-def test_runs_that_ran_out_of_memory_are_not_said_to_fit(
-    tensor, pipeline, data, micro, batch
-):
+def test_runs_that_ran_out_of_memory_are_not_said_to_fit(tensor, pipeline, data, micro, batch):
     (file,) = read_score_files([FOLDER / "bigscience-a100.toml"])
     row = next(row for row in file.rows if row.id == "line 792")
     mesh = {"tensor": tensor, "pipeline": pipeline, "data": data}
@@ -68,9 +62,7 @@ def test_runs_that_ran_are_not_said_not_to_fit(name, row):
     ("memory", "pipeline", "micro", "ran"),
     [(32, 2, 8, True), (32, 2, 16, False), (16, 2, 4, True), (16, 4, 8, False)],
 )
-def test_a_pipeline_of_deepspeed_runs_out_of_memory_at_its_logits(
-    memory, pipeline, micro, ran
-):
+def test_a_pipeline_of_deepspeed_runs_out_of_memory_at_its_logits(memory, pipeline, micro, ran):
     """GPT 1.3B on eight V100: bigscience-workshop/bigscience, experiments/tr3m-1B3.md.
 
     Its last stage still has the logits of the micro-batches before.

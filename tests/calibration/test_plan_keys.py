@@ -71,11 +71,7 @@ def test_library_defaults_run_under_other_layouts(library, layout):
 
 def test_removed_keys_leave_the_prediction_and_are_listed():
     plain = llama({"parallelism.zero": 3})
-    asked = {
-        "training.offload": True,
-        "training.cuda_graph": True,
-        "model.fused_loss": True,
-    }
+    asked = {"training.offload": True, "training.cuda_graph": True, "model.fused_loss": True}
     plan = plain.replace(asked)
     listed = {change.key: change.planned for change in removed_keys(plan)}
     assert asked.items() <= listed.items()

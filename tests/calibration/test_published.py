@@ -196,8 +196,7 @@ def score_of(name):
 def each(names):
     """Parametrize by file; one worker has all tests of a file, and its score."""
     return pytest.mark.parametrize(
-        "name",
-        [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in names],
+        "name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in names]
     )
 
 

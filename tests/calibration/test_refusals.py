@@ -25,12 +25,7 @@ def plan(parallelism, model=(), training=()):
             "batch": {"global": 16, "micro": 1},
             "parallelism": parallelism,
             "training": {"precision": "fp32", **dict(training)},
-            "cluster": {
-                "device": "v100",
-                "nodes": 1,
-                "devices_per_node": 4,
-                "fabric": "nvlink-2",
-            },
+            "cluster": {"device": "v100", "nodes": 1, "devices_per_node": 4, "fabric": "nvlink-2"},
         }
     )
 
@@ -40,28 +35,20 @@ CASES = {
     "parallelism.reshard": plan(DIVIDED | {"schedule": "zb-h1"}),
     "parallelism.reduce_each": plan(DIVIDED | {"reduce_each": True}),
     "parallelism.zero": plan(
-        DIVIDED | {"schedule": "zb-v", "reshard": False},
-        {"family": "gpt", "feed_forward": 128},
+        DIVIDED | {"schedule": "zb-v", "reshard": False}, {"family": "gpt", "feed_forward": 128}
     ),
     "parallelism.expert_tensor": plan(
         {"tensor": 2, "sequence": True, "expert": 2, "expert_tensor": 1}, EXPERTS
     ),
-    "model.sequence_length": plan(
-        {"context": 4, "context_balanced": False, "expert": 2}, EXPERTS
-    ),
+    "model.sequence_length": plan({"context": 4, "context_balanced": False, "expert": 2}, EXPERTS),
     "parallelism.tensor": plan({"tensor": 4}, {"kv_heads": 2}),
-    "parallelism.recompute": plan(
-        {"pipeline": 4, "schedule": "zb-h1", "recompute": "full"}
-    ),
+    "parallelism.recompute": plan({"pipeline": 4, "schedule": "zb-h1", "recompute": "full"}),
     "training.optimizer": plan({"zero": 1}, training={"optimizer": "lbfgs"}),
     "synchronization.scheme": plan({"tensor": 2}).replace(
         {"synchronization.scheme": "parameter-server"}
     ),
     "synchronization.sum_on": plan({}).replace(
-        {
-            "synchronization.scheme": "parameter-server",
-            "synchronization.sum_on": "devices",
-        }
+        {"synchronization.scheme": "parameter-server", "synchronization.sum_on": "devices"}
     ),
 }
 

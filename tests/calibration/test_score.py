@@ -49,14 +49,8 @@ SCHEMA = {
                     "fit_rows": {"type": "integer"},
                     "mape": {"type": ["number", "null"]},
                     "bias": {"type": ["number", "null"]},
-                    "worst": {
-                        "type": ["object", "null"],
-                        "required": ["id", "error"],
-                    },
-                    "baselines": {
-                        "type": "object",
-                        "additionalProperties": {"type": "number"},
-                    },
+                    "worst": {"type": ["object", "null"], "required": ["id", "error"]},
+                    "baselines": {"type": "object", "additionalProperties": {"type": "number"}},
                     "rows_detail": {
                         "type": "array",
                         "items": {
@@ -77,9 +71,7 @@ def truth():
 
 
 def row(name, quantity, value, extra=""):
-    return (
-        f'\n[[row]]\nid = "{name}"\nmeasured = {{ {quantity} = {value!r} }}\n{extra}\n'
-    )
+    return f'\n[[row]]\nid = "{name}"\nmeasured = {{ {quantity} = {value!r} }}\n{extra}\n'
 
 
 @pytest.fixture
@@ -136,12 +128,7 @@ def test_a_speedup_is_a_ratio_of_throughputs(score, truth):
     ratio = simulate(twice, engine="analytical").samples_per_s / truth.samples_per_s
     report = score(
         row("one", "speedup", 1.0, 'relative_to = "one"')
-        + row(
-            "two",
-            "speedup",
-            ratio * 2,
-            'relative_to = "one"\nset = { "batch.global" = 128 }',
-        )
+        + row("two", "speedup", ratio * 2, 'relative_to = "one"\nset = { "batch.global" = 128 }')
     )
     one, two = report.files[0].rows
     assert (one.main, one.reason) == (None, "it is the baseline for speedups")
@@ -157,10 +144,7 @@ def test_a_flop_speedup_compares_networks_of_different_size(score, truth):
         result.job.model.forward_flop() + result.job.model.backward_flop()
         for result in (truth, other)
     ]
-    rates = [
-        each * result.samples_per_s
-        for each, result in zip(flop, (truth, other), strict=True)
-    ]
+    rates = [each * result.samples_per_s for each, result in zip(flop, (truth, other), strict=True)]
     own = 'relative_to = "one"'
     widths = f'set = {{ "model.widths" = {change["model.widths"]} }}'
     report = score(
@@ -249,9 +233,7 @@ def test_gpt_flop_of_the_baseline_are_the_papers():
 
 def test_markdown_has_a_line_a_file_with_signed_errors(score, truth):
     time = truth.step_time_s
-    report = score(
-        row("twice", "step_time_s", time / 2) + row("half", "step_time_s", time * 2)
-    )
+    report = score(row("twice", "step_time_s", time / 2) + row("half", "step_time_s", time * 2))
     (line,) = [x for x in report.markdown().splitlines() if "`hand`" in x]
     cells = [cell.strip() for cell in line.strip("|").split("|")]
     figures = ["2", "75.0 %", "75.0 %", "95.0 %", "+100.0 %", "+25.0 %"]
@@ -274,8 +256,7 @@ def test_json_has_the_promised_form(score, truth):
 
 def test_text_lists_every_row_if_asked(score, truth):
     text = "".join(
-        row(f"row-{n}", "step_time_s", truth.step_time_s * (1 + n / 10))
-        for n in range(8)
+        row(f"row-{n}", "step_time_s", truth.step_time_s * (1 + n / 10)) for n in range(8)
     )
     assert "row-0" not in score(text).text()
     assert "row-0" in score(text, rows=True).text()

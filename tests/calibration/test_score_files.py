@@ -207,11 +207,7 @@ def test_folders_and_patterns(write):
         (PLAN + "[[row]]\nmeasured = { speedup = 2 }\n", 12, "relative_to"),
         (PLAN + ROW + ROW, 17, "id: 'a' is used by two rows"),
         (PLAN + "[baselines]\nx = 14.73\n" + ROW, 13, "write 0.1473, or '14.73 %'"),
-        (
-            PLAN + '[baselines.x]\ncompute = "constant-mfu"\n' + ROW,
-            12,
-            "needs rows to fit on",
-        ),
+        (PLAN + '[baselines.x]\ncompute = "constant-mfu"\n' + ROW, 12, "needs rows to fit on"),
         ("fit_every = 3\n" + PLAN + ROW, 1, "only applies to a CSV `table`"),
         ("[plan\n", 1, "syntax"),
     ],
@@ -231,11 +227,7 @@ def test_faults_have_a_place(write, text, line, message):
         (TABLE + COLUMNS, b"\xe9", "rows.csv:1:1: table: is not UTF-8"),
         (TABLE + COLUMNS, "a,a\n1,2\n", "rows.csv:1:1: table: duplicate column 'a'"),
         (TABLE + COLUMNS, 'batch,micro,time_ms\n1,"2,3\n', "is not valid CSV"),
-        (
-            TABLE + COLUMNS,
-            CSV + "1,2\n",
-            "rows.csv:5:1: table: has 2 cells, but the header has 4",
-        ),
+        (TABLE + COLUMNS, CSV + "1,2\n", "rows.csv:5:1: table: has 2 cells, but the header has 4"),
         (
             TABLE + COLUMNS.replace("time_ms", "time"),
             CSV,
@@ -257,11 +249,7 @@ def test_faults_have_a_place(write, text, line, message):
             CSV.replace("128,64,4", "128,64,fast"),
             "rows.csv:3:1: time_ms: 'fast' does not begin with a number",
         ),
-        (
-            TABLE + COLUMNS,
-            CSV.replace("128,64,4", "128,64,"),
-            "rows.csv:3:1: time_ms: is empty",
-        ),
+        (TABLE + COLUMNS, CSV.replace("128,64,4", "128,64,"), "rows.csv:3:1: time_ms: is empty"),
         ("fit_rows = [7]\n" + TABLE + COLUMNS, CSV, "row 7 does not exist"),
         ("fit_every = 0\n" + TABLE + COLUMNS, CSV, "must be a positive integer"),
         (

@@ -21,9 +21,7 @@ def test_titles_above_the_heading_are_passed_over(tmp_path, above):
 
 
 def test_columns_without_names_are_said(tmp_path):
-    with pytest.raises(
-        PlanError, match=r"several columns have no name; start with a h"
-    ):
+    with pytest.raises(PlanError, match=r"several columns have no name; start with a h"):
         _read(tmp_path, "Details,,Values,\nrun,batch,time,note\na,8,1.5,x\n")
 
 
@@ -32,11 +30,7 @@ def test_points_group_digits_where_commas_are_decimal(tmp_path):
     table = _read(tmp_path, f"{heading}a;8;1.024,5\n")
     assert table.cells[0]["time"] == "1024.5"
     assert _read(tmp_path, f"{heading}a;8;1.024\n").cells[0]["time"] == "1.024"
-    with pytest.raises(
-        PlanError, match=r"'1\.024' is ambiguous: it may mean 1024 or 1\.024"
-    ):
+    with pytest.raises(PlanError, match=r"'1\.024' is ambiguous: it may mean 1024 or 1\.024"):
         _read(tmp_path, f"{heading}a;1.024;0,5\n")
-    with pytest.raises(
-        PlanError, match=r"'1,024' is ambiguous: it may mean 1\.024 or 1024"
-    ):
+    with pytest.raises(PlanError, match=r"'1,024' is ambiguous: it may mean 1\.024 or 1024"):
         _read(tmp_path, f"{heading}a;1,024;0,5\n")

@@ -146,9 +146,7 @@ def encoder_decoder(batch_size, sequence_length=48):
 class Recommender(nn.Module):
     def __init__(self):
         super().__init__()
-        self.bags = nn.ModuleList(
-            nn.EmbeddingBag(500, 16, mode="sum") for _ in range(3)
-        )
+        self.bags = nn.ModuleList(nn.EmbeddingBag(500, 16, mode="sum") for _ in range(3))
         self.top = nn.Sequential(nn.Linear(9, 32), nn.ReLU(), nn.Linear(32, 1))
 
     def forward(self, ids):

@@ -12,10 +12,7 @@ PLAIN = (
     *("gpt", "shared_block", "checkpointed", "reentrant", "preference", "resnet"),
     *("unet", "mlp", "linear", "encoder_decoder", "recommender"),
 )
-PRETRAINED = [
-    pytest.param(name, marks=pytest.mark.slow)
-    for name in ("llama", "qwen3_moe", "lora")
-]
+PRETRAINED = [pytest.param(name, marks=pytest.mark.slow) for name in ("llama", "qwen3_moe", "lora")]
 
 
 def captured(name, folder):
@@ -34,9 +31,7 @@ def assert_equal_to_real(name, file, micro, passes, length=None):
 
 
 @pytest.mark.parametrize("name", [*PLAIN, *PRETRAINED])
-def test_parameters_flop_and_peak_memory_at_micro_batches_that_were_not_captured(
-    name, tmp_path
-):
+def test_parameters_flop_and_peak_memory_at_micro_batches_that_were_not_captured(name, tmp_path):
     file = captured(name, tmp_path)
     assert_equal_to_real(name, file, micro=1, passes=1)
     assert_equal_to_real(name, file, micro=5, passes=2)

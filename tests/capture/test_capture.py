@@ -13,10 +13,7 @@ from torch import nn  # noqa: E402
 
 from rehearsal import PlanError, capture, compare, scale, search, simulate  # noqa: E402
 from rehearsal.calibration.capture.errors import CaptureError  # noqa: E402
-from rehearsal.calibration.capture.recorder import (  # noqa: E402
-    build_without_data,
-    record,
-)
+from rehearsal.calibration.capture.recorder import build_without_data, record  # noqa: E402
 from rehearsal.models.work import Share  # noqa: E402
 from rehearsal.simulator.cli import main  # noqa: E402
 from rehearsal.simulator.planning.tables.schemes import SPECS  # noqa: E402
@@ -24,9 +21,7 @@ from tests.capture import modules  # noqa: E402
 from tests.capture.real import plan_of  # noqa: E402
 
 BF16 = {"precision": "bf16"}
-SCHEME_KEYS = {
-    "project-adam": {"server_device": "xeon-8380", "dedicated_servers": True}
-}
+SCHEME_KEYS = {"project-adam": {"server_device": "xeon-8380", "dedicated_servers": True}}
 
 
 @pytest.fixture(scope="module")
@@ -72,9 +67,7 @@ def test_autocast_follows_cuda_where_the_cpu_differs():
 
 def test_a_plan_selects_the_trace_of_its_precision(file_of):
     def saved(**training):
-        return simulate(
-            plan_of(file_of("gpt"), 64, training=training)
-        ).memory.activations
+        return simulate(plan_of(file_of("gpt"), 64, training=training)).memory.activations
 
     assert saved(**BF16) < saved(library="ddp") < saved(precision="fp32")
 
@@ -106,9 +99,7 @@ def test_a_module_with_real_weights_is_left_as_it_was():
 
 def test_tensor_parallelism_sends_megatrons_all_reduces_and_shards_the_work(file_of):
     whole, split = (
-        simulate(
-            plan_of(file_of("gpt"), 2, gpus=t, training=BF16, parallelism={"tensor": t})
-        )
+        simulate(plan_of(file_of("gpt"), 2, gpus=t, training=BF16, parallelism={"tensor": t}))
         for t in (1, 4)
     )
     passes = split.job.stages[0].passes[1][0]
@@ -130,9 +121,7 @@ def test_tensor_parallelism_sends_megatrons_all_reduces_and_shards_the_work(file
         ("encoder_decoder", "context", "only fused self-attention"),
     ],
 )
-def test_parallelism_without_a_pattern_is_refused_with_the_reason(
-    file_of, name, key, reason
-):
+def test_parallelism_without_a_pattern_is_refused_with_the_reason(file_of, name, key, reason):
     with pytest.raises(PlanError, match=reason):
         plan_of(file_of(name), gpus=2, parallelism={key: 2})
 
@@ -180,9 +169,7 @@ def test_every_layout_is_predicted(file_of, name):
 def test_search_scale_and_compare(file_of):
     plan = plan_of(file_of("gpt"), 2, 4, gpus=2, training=BF16)
     assert simulate(search(plan).best).step_time_s <= simulate(plan).step_time_s
-    assert "devices" in str(
-        scale(plan, {"cluster.devices_per_node": [1, 2, 4]}).to_json()
-    )
+    assert "devices" in str(scale(plan, {"cluster.devices_per_node": [1, 2, 4]}).to_json())
     other = plan_of(file_of("unet"), 2, 4, gpus=2, training=BF16)
     after = compare(plan, other).to_json()["after"]
     assert after["step_time_s"] == pytest.approx(simulate(other).step_time_s)
@@ -243,10 +230,7 @@ def test_a_wrong_build_is_one_message(build, message):
         (lambda c: c.update(version=2), "format version 2, but this release reads"),
         (lambda c: c.pop("precisions"), r"is damaged \(no key 'precisions'\)"),
         (lambda c: c["precisions"]["bf16"].update(order=[0] * 20_000), "damaged"),
-        (
-            lambda c: c["precisions"]["bf16"]["layers"][1].update(input="x"),
-            "not a size",
-        ),
+        (lambda c: c["precisions"]["bf16"]["layers"][1].update(input="x"), "not a size"),
         (lambda c: c.update(notes=["x" * 33_000_000]), "larger than 32 MB"),
     ],
 )
@@ -271,8 +255,7 @@ def test_the_command_writes_a_file_that_is_predicted_without_torch(tmp_path, cap
         main(["capture", f"{modules.__file__}:mlp", "--out", str(out)])
     assert "49,536 trained parameters" in capsys.readouterr().out
     (tmp_path / "plan.toml").write_text(
-        '[model]\nfile = "net.json"\n[batch]\nglobal = 64\n'
-        '[cluster]\ndevice = "h100"\nnodes = 1\n'
+        '[model]\nfile = "net.json"\n[batch]\nglobal = 64\n[cluster]\ndevice = "h100"\nnodes = 1\n'
     )
     program = (
         "import sys; sys.modules['torch'] = None\n"

@@ -17,9 +17,7 @@ FSDP = {"parallelism": {"zero": 3}}
 
 def validated(name, folder, tables, passes=1):
     target = f"{modules.__file__}:{name}"
-    file = capture(target, device="cpu", precisions=["fp32", "bf16"]).save(
-        folder / "net.json"
-    )
+    file = capture(target, device="cpu", precisions=["fp32", "bf16"]).save(folder / "net.json")
     plan = plan_of(file, micro=3, passes=passes, gpus=2, **tables)
     options = Options(steps=1, warm_up=2, is_profiled=False, module=target)
     return compare(name, plan, options)
@@ -54,9 +52,7 @@ def test_ledger_and_peak_memory_at_a_micro_batch_that_was_not_captured(
         ("tokens", "TypeError"),
     ],
 )
-def test_another_module_than_the_captured_one_is_bad_input(
-    name, message, tmp_path, capsys
-):
+def test_another_module_than_the_captured_one_is_bad_input(name, message, tmp_path, capsys):
     file = capture(modules.mlp, precisions=["fp32"]).save(tmp_path / "net.json")
     plan = tmp_path / "plan.toml"
     plan.write_text(plan_of(file, gpus=2).dump())

@@ -100,10 +100,7 @@ def test_remote_code_runs_only_when_it_is_trusted(tmp_path, monkeypatch):
         "class OwnConfig(LlamaConfig):\n    model_type = 'own'\n"
         "class OwnForCausalLM(LlamaForCausalLM):\n    config_class = OwnConfig\n"
     )
-    classes = {
-        "AutoConfig": "own.OwnConfig",
-        "AutoModelForCausalLM": "own.OwnForCausalLM",
-    }
+    classes = {"AutoConfig": "own.OwnConfig", "AutoModelForCausalLM": "own.OwnForCausalLM"}
     config = {"model_type": "own", "auto_map": classes, **TEXT}
     with pytest.raises(CaptureError, match="--trust-remote-code"):
         captured(config, tmp_path)

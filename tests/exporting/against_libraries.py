@@ -18,8 +18,7 @@ from tests.exporting.jobs import plan_of, supported_plans
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # about missing GPU libraries
 needs_checkout = pytest.mark.skipif(
-    find_spec("megatron").submodule_search_locations is None
-    or not find_spec("megatron.training"),
+    find_spec("megatron").submodule_search_locations is None or not find_spec("megatron.training"),
     reason="MEGATRON_LM is not set",
 )
 COUNT = 60

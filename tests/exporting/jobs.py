@@ -58,10 +58,7 @@ def _layout(draw, support, models):  # noqa: C901 - one branch for each feature
         if key in support.features and draw.random() < 0.5:
             layout[key] = draw.choice(values)
 
-    layout = {
-        "zero": draw.choice(support.zero),
-        "recompute": draw.choice(support.recompute),
-    }
+    layout = {"zero": draw.choice(support.zero), "recompute": draw.choice(support.recompute)}
     maybe("tensor", 2, 4, 8)
     maybe("pipeline", 2, 4, 8)
     maybe("context", *((2, 4, 8) if models is LONG else (1, 2)))

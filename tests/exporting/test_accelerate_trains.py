@@ -63,9 +63,7 @@ def test_both_ranks_learn_the_same_weights_from_the_planned_batch(tmp_path):
     )
 
     assert done.returncode == 0, done.stderr
-    first, second = (
-        json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1)
-    )
+    first, second = (json.loads((tmp_path / f"rank{rank}.json").read_text()) for rank in (0, 1))
     assert (first["processes"], first["steps"]) == (2, 20)
     assert first["epochs"] == 20 * 16 / 64  # the script's dataset has 64 samples
     assert first["is_checkpointed"]

@@ -47,9 +47,7 @@ def value_after(words, name):
     return words[words.index(name) + 1]
 
 
-@pytest.mark.parametrize(
-    "library", ["megatron-lm", "nemo", "megatron-bridge-performance"]
-)
+@pytest.mark.parametrize("library", ["megatron-lm", "nemo", "megatron-bridge-performance"])
 def test_importing_a_megatron_script_gives_the_same_layout(library, tmp_path):
     for index, plan in enumerate(supported_plans(library, 18)):
         script = export_plan(plan, slurm=index % 2 == 1)
@@ -102,9 +100,7 @@ def test_automatic_values_are_those_of_the_prediction():
     trainer = trainer_arguments(export_plan(plan, "accelerate"))
 
     assert predicted.batch.micro > 1
-    assert value_after(trainer, "--per_device_train_batch_size") == str(
-        predicted.batch.micro
-    )
+    assert value_after(trainer, "--per_device_train_batch_size") == str(predicted.batch.micro)
 
 
 def test_another_library_keeps_the_layout():
@@ -149,9 +145,7 @@ def test_a_title_stays_text(library, slurm, tmp_path):
     assert not (tmp_path / "made").exists()
     assert words[:4] == ["--nnodes", "4", "--nproc-per-node", "8"]
     assert words[-2:] == ["--mine", "a b"]
-    assert [line for line in header if "--nodes" in line] == [
-        "#SBATCH --nodes=4"
-    ] * slurm
+    assert [line for line in header if "--nodes" in line] == ["#SBATCH --nodes=4"] * slurm
     assert all(len(line.split()) == 2 for line in header)
 
 
@@ -166,11 +160,7 @@ def test_a_title_stays_text(library, slurm, tmp_path):
         ("megatron-lm", {"model": {"lora_rank": 8}}, "model.adapter_rank"),
         ("megatron-lm", {"model": {"name": "resnet50"}}, "model.name"),
         ("megatron-lm", {"training": {"optimizer": "adafactor"}}, "training.optimizer"),
-        (
-            "megatron-lm",
-            {"parallelism": {"zero": 3, "prefetch": 3}},
-            "parallelism.prefetch",
-        ),
+        ("megatron-lm", {"parallelism": {"zero": 3, "prefetch": 3}}, "parallelism.prefetch"),
         (
             "megatron-lm",
             {"synchronization": {"scheme": "diloco", "period": 9}},
@@ -237,12 +227,7 @@ def test_the_command_prints_the_export_or_the_line_of_an_error(tmp_path, capsys)
         '[cluster]\ndevice = "h100"\ndevices_per_node = 8\n'
     )
 
-    assert (
-        run_command(
-            ["export", str(path), "--to", "nemo", "--set", "parallelism.zero=1"]
-        )
-        == 0
-    )
+    assert run_command(["export", str(path), "--to", "nemo", "--set", "parallelism.zero=1"]) == 0
     assert "--context-parallel-size 2" in capsys.readouterr().out
     with pytest.raises(PlanError, match=r"plan.toml:6:\d+: parallelism.context"):
         run_command(["export", str(path), "--to", "deepspeed"])
@@ -258,8 +243,7 @@ def test_fsdp1_shards_within_nodes_without_a_device_mesh(reshard, strategy):
         {
             "model": {"name": "llama3-8b"},
             "batch": {"global": 16, "micro": 1},
-            "parallelism": {"zero": 3, "fsdp_version": 1, "shard": 8}
-            | {"reshard": reshard},
+            "parallelism": {"zero": 3, "fsdp_version": 1, "shard": 8} | {"reshard": reshard},
             "training": {"library": "hf-fsdp"},
             "cluster": {"device": "h100", "nodes": 2, "devices_per_node": 8},
         }

@@ -4,13 +4,7 @@ import json
 from pathlib import Path
 
 import torch
-from transformers import (
-    HfArgumentParser,
-    LlamaConfig,
-    LlamaForCausalLM,
-    Trainer,
-    TrainingArguments,
-)
+from transformers import HfArgumentParser, LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 if __name__ == "__main__":
     (arguments,) = HfArgumentParser(TrainingArguments).parse_args_into_dataclasses()

@@ -32,9 +32,7 @@ def _check_megatron_stages(config, plan):
     counts = []
     for chunk, rank in product(range(chunks), range(ranks)):
         parallel_state.set_pipeline_model_parallel_rank(rank)
-        counts.append(
-            get_num_layers_to_build(config, chunk if chunks > 1 else None, rank)
-        )
+        counts.append(get_num_layers_to_build(config, chunk if chunks > 1 else None, rank))
     assert counts == layers_per_stage(plan)
 
 
@@ -42,9 +40,7 @@ def check_megatron_core(plan, script, folder):
     """`TransformerConfig`, from the options that are named after its fields."""
     import torch
     from megatron.core.transformer import MLATransformerConfig, TransformerConfig
-    from megatron.core.transformer.pipeline_parallel_layer_layout import (
-        PipelineParallelLayerLayout,
-    )
+    from megatron.core.transformer.pipeline_parallel_layer_layout import PipelineParallelLayerLayout
 
     _, words = _program_arguments(script, folder, "pretrain_gpt.py")
     renamed = {
@@ -78,9 +74,7 @@ def check_megatron_lm(plan, script, folder):
     program = next(word for word in script.split() if "pretrain_" in word)
     variables = {"DATA_PATH": "data", "VOCAB_FILE": "vocab.txt"}
     words = run_script(script, folder, **variables)
-    parser = arguments.add_megatron_arguments(
-        argparse.ArgumentParser(allow_abbrev=False)
-    )
+    parser = arguments.add_megatron_arguments(argparse.ArgumentParser(allow_abbrev=False))
     args = parser.parse_args(words[words.index(program) + 1 :])
     args.rank, args.world_size = 0, int(words[1]) * int(words[3])
     queues = script.partition("CUDA_DEVICE_MAX_CONNECTIONS=")[2].split()[0]

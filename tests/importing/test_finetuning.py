@@ -120,19 +120,11 @@ def test_an_axolotl_job_on_four_gpus(tmp_path):
         (
             FACTORY,
             "",
-            {
-                "model.adapter_rank": 8,
-                "parallelism.recompute": "full",
-                "batch.global": 8,
-            },
+            {"model.adapter_rank": 8, "parallelism.recompute": "full", "batch.global": 8},
         ),
         (FACTORY, "global_batch_size: 128", {"cluster.nodes": 2, "batch.global": 128}),
         (FACTORY, "quantization_bit: 8", {"model.quantization": "int8"}),
-        (
-            FACTORY,
-            "lora_target: q_proj,v_proj",
-            {"model.adapter_matrices": ("q_proj", "v_proj")},
-        ),
+        (FACTORY, "lora_target: q_proj,v_proj", {"model.adapter_matrices": ("q_proj", "v_proj")}),
         (FACTORY, "finetuning_type: full", {"training.library": "hf-ddp"}),
         (
             TORCHTUNE,
@@ -155,11 +147,7 @@ def test_an_axolotl_job_on_four_gpus(tmp_path):
             "",
             {"parallelism.fsdp_version": 2},
         ),
-        (
-            ACCELERATE,
-            "distributed_type: NO\nmixed_precision: no",
-            {"parallelism.zero": 0},
-        ),
+        (ACCELERATE, "distributed_type: NO\nmixed_precision: no", {"parallelism.zero": 0}),
         (
             ACCELERATE,
             (
@@ -180,22 +168,13 @@ def test_yaml_settings(tmp_path, text, more, expected):
     [
         ({"a.sh": f"python {ARGUMENTS} --bf16 --zero_stage 2"}, {"batch.global": 8}),
         ({"a.sh": TRAINER}, {"batch.global": 32, "model.sequence_length": 512}),
+        ({"a.sh": f'{TRAINER} --fsdp "shard_grad_op auto_wrap"'}, {"parallelism.zero": 2}),
         (
-            {"a.sh": f'{TRAINER} --fsdp "shard_grad_op auto_wrap"'},
-            {"parallelism.zero": 2},
-        ),
-        (
-            {
-                "a.sh": f"{TRAINER} --use_peft --lora_r 4"
-                " --lora_target_modules q_proj v_proj"
-            },
+            {"a.sh": f"{TRAINER} --use_peft --lora_r 4 --lora_target_modules q_proj v_proj"},
             {"model.adapter_rank": 4, "model.adapter_matrices": ("q_proj", "v_proj")},
         ),
         (
-            {
-                "a.sh": f"deepspeed --include localhost:0,1 {ARGUMENTS} --fp16",
-                "d.json": ZERO_3,
-            },
+            {"a.sh": f"deepspeed --include localhost:0,1 {ARGUMENTS} --fp16", "d.json": ZERO_3},
             {"batch.global": 16, "parallelism.zero": 3, "training.precision": "fp16"},
         ),
         (
@@ -221,8 +200,7 @@ def test_yaml_settings(tmp_path, text, more, expected):
         ),
         (
             {
-                "a.sh": "tune run --nproc_per_node 4 lora --config c/a.yaml"
-                " batch_size=1",
+                "a.sh": "tune run --nproc_per_node 4 lora --config c/a.yaml batch_size=1",
                 "c/a.yaml": TORCHTUNE,
             },
             {"batch.global": 32},
@@ -266,9 +244,7 @@ def test_guesses_and_losses_are_warnings(tmp_path, more, warning):
 def test_an_exported_accelerate_job_is_imported_again(tmp_path):
     plan = imported(tmp_path, {"a.sh": f"{TRAINER} --fsdp full_shard"}).plan
     config = export_plan(plan, "accelerate")
-    command = config.partition("#   accelerate")[2].partition("\ncompute_environment")[
-        0
-    ]
+    command = config.partition("#   accelerate")[2].partition("\ncompute_environment")[0]
     script = "accelerate" + command.replace("\n#", "\n")
     model = ("model.name=qwen3-1.7b", "model.sequence_length=512")
     again = imported(tmp_path, {"a.sh": script, "a.yaml": config}, *model)

@@ -166,21 +166,15 @@ def test_a_script_of_texts_that_slurm_starts(tmp_path):
 
 
 def test_values_that_only_a_run_could_tell_are_named(tmp_path):
-    text = ARRAYS.replace(
-        "--tensor-model-parallel-size 4", "--tensor-model-parallel-size $T"
-    )
+    text = ARRAYS.replace("--tensor-model-parallel-size 4", "--tensor-model-parallel-size $T")
     plan, text = tables(tmp_path, "run.sh", text)
     assert "tensor" not in plan["parallelism"]
-    assert re.search(
-        r"# The value is only known .*:\n#   --tensor-model-parallel-size \$T\n", text
-    )
+    assert re.search(r"# The value is only known .*:\n#   --tensor-model-parallel-size \$T\n", text)
 
 
 def test_a_script_may_read_another_beside_it(tmp_path):
     (tmp_path / "sizes.sh").write_text("export LAYERS=12\n")
-    text = 'source $(dirname "$0")/sizes.sh\n' + ARRAYS.replace(
-        "layers 32", "layers $LAYERS"
-    )
+    text = 'source $(dirname "$0")/sizes.sh\n' + ARRAYS.replace("layers 32", "layers $LAYERS")
     plan, _ = tables(tmp_path, "run.sh", text)
     assert plan["model"]["layers"] == 12
 
@@ -212,13 +206,7 @@ def test_comments_hold_whatever_a_script_does(tmp_path):
 
 @pytest.mark.parametrize(
     ("pattern", "dense"),
-    [
-        ("1", 0),
-        ("2", None),
-        ("([0]*3+[1]*58)", 3),
-        ("[0]+[1]*26", 1),
-        ("[1,0]*4", None),
-    ],
+    [("1", 0), ("2", None), ("([0]*3+[1]*58)", 3), ("[0]+[1]*26", 1), ("[1,0]*4", None)],
 )
 def test_blocks_without_experts(pattern, dense):
     assert _dense_layers(pattern) == dense
@@ -227,9 +215,7 @@ def test_blocks_without_experts(pattern, dense):
 def test_a_mixture_of_experts(tmp_path):
     experts = "--num-experts 8 --moe-router-topk 2 --moe-layer-freq 2"
     experts += " --expert-model-parallel-size 4"
-    text = ARRAYS.replace("--swiglu", f"--swiglu {experts}").replace(
-        "size 4 ", "size 1 "
-    )
+    text = ARRAYS.replace("--swiglu", f"--swiglu {experts}").replace("size 4 ", "size 1 ")
     plan, text = tables(tmp_path, "run.sh", text)
     assert (plan["model"]["experts"], plan["model"]["top_k"]) == (8, 2)
     assert plan["parallelism"]["expert"] == 4
@@ -280,10 +266,7 @@ def test_a_configuration_of_torchtitan(tmp_path):
     assert plan["parallelism"]["layers"] == [
         {"match": "block", "blocks": "::2", "recompute": "full"}
     ]
-    assert (plan["cluster"]["nodes"], plan["cluster"]["device"]) == (
-        8,
-        "a100-sxm4-80gb",
-    )
+    assert (plan["cluster"]["nodes"], plan["cluster"]["device"]) == (8, "a100-sxm4-80gb")
     assert "#   checkpoint.interval = 500" in text
 
 
@@ -318,12 +301,7 @@ def test_other_files_are_refused_in_a_sentence(tmp_path, name, text, problem):
 
 @pytest.mark.parametrize(
     ("name", "text"),
-    [
-        ("run.sh", ARRAYS),
-        ("run", "torchrun a.py --a 1\n"),
-        ("d.json", "{}"),
-        ("t.toml", TITAN),
-    ],
+    [("run.sh", ARRAYS), ("run", "torchrun a.py --a 1\n"), ("d.json", "{}"), ("t.toml", TITAN)],
 )
 def test_files_given_as_plans_are_sent_to_import(tmp_path, name, text):
     file = tmp_path / name

@@ -88,10 +88,7 @@ def test_shell_assignments(tmp_path, line):
         ("--tokenizer-type BertWordPieceCase", {"model.family": "bert"}),
         ("--num-key-value-heads 4", {"model.kv_heads": 4}),
         ("--cuda-graph-impl none", {"training.cuda_graph": False}),
-        (
-            "--fp8-format e4m3 --fp8-recipe blockwise",
-            {"training.precision": "fp8-block"},
-        ),
+        ("--fp8-format e4m3 --fp8-recipe blockwise", {"training.precision": "fp8-block"}),
         ("--fp8-format e4m3 --fp8-recipe mxfp8", {"training.precision": "mxfp8"}),
         ("--fp4-format e2m1", {"training.precision": "nvfp4"}),
         ("--swiglu --mtp-num-layers 1", {"model.mtp_layers": 1}),
@@ -105,10 +102,7 @@ def test_shell_assignments(tmp_path, line):
             "--context-parallel-size 2 --cp-comm-type all_gather",
             {"parallelism.context_method": "all-gather"},
         ),
-        (
-            "--context-parallel-size 2 --cp-comm-type a2a",
-            {"parallelism.context_method": "ulysses"},
-        ),
+        ("--context-parallel-size 2 --cp-comm-type a2a", {"parallelism.context_method": "ulysses"}),
         (
             "--use-distributed-optimizer --num-distributed-optimizer-instances 2",
             {"parallelism.shard": 4},
@@ -205,9 +199,7 @@ def test_an_unknown_architecture_is_exit_code_2(tmp_path, name, text):
 
 
 def test_the_arguments_in_a_megatron_log(tmp_path):
-    (tmp_path / "job.log").write_bytes(
-        LOG.replace("\n", "\r").encode() + b"\xff progress bar\0"
-    )
+    (tmp_path / "job.log").write_bytes(LOG.replace("\n", "\r").encode() + b"\xff progress bar\0")
     found = imported(tmp_path, {"job.sh": "#SBATCH --gres=gpu:4\n", "a.log": LOG})
     check(
         found,
@@ -243,10 +235,7 @@ def test_a_deepspeed_config_in_a_here_document(tmp_path):
     ("text", "expected"),
     [
         (
-            (
-                "[parallelism]\ndata_parallel_shard_degree = 1\n"
-                "context_parallel_degree = 8"
-            ),
+            ("[parallelism]\ndata_parallel_shard_degree = 1\ncontext_parallel_degree = 8"),
             {"parallelism.zero": 3, "parallelism.shard": 8},
         ),
         (
@@ -293,14 +282,8 @@ def test_a_script_overrides_its_torchtitan_config(tmp_path):
             {"torch_autocast": {"enabled": True, "dtype": "bfloat16"}},
             {"training.precision": "bf16", "training.autocast": True},
         ),
-        (
-            {"train_batch_size": 12, "train_micro_batch_size_per_gpu": 1},
-            {"parallelism.data": 12},
-        ),
-        (
-            {"zero_optimization": {"stage": 3, "mics_shard_size": 4}},
-            {"parallelism.shard": 4},
-        ),
+        ({"train_batch_size": 12, "train_micro_batch_size_per_gpu": 1}, {"parallelism.data": 12}),
+        ({"zero_optimization": {"stage": 3, "mics_shard_size": 4}}, {"parallelism.shard": 4}),
         (
             {"zero_optimization": {"stage": 3, "offload_param": {"device": "cpu"}}},
             {"training.offload_parameters": True},

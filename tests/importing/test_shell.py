@@ -6,11 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from rehearsal.simulator.interop.importing.shell.expansion import (
-    TooLong,
-    arguments,
-    readable,
-)
+from rehearsal.simulator.interop.importing.shell.expansion import TooLong, arguments, readable
 from rehearsal.simulator.interop.importing.shell.script import read_script
 
 SCRIPT = r"""

@@ -193,8 +193,7 @@ def on_machine(plan, change):
     links = (cluster.fabric, cluster.network)
     assert all(link is not None for link in links)
     pricer = replace(
-        make_pricer(plan, cluster, profile),
-        peak=cluster.device.peak[plan.training.precision],
+        make_pricer(plan, cluster, profile), peak=cluster.device.peak[plan.training.precision]
     )
     prices = {body: pricer.body(body) for body in job.prices}
     return replace(job, cluster=cluster, profile=profile, pricer=pricer, prices=prices)

@@ -39,9 +39,7 @@ def plan(tensor, data=1, *, micro=2, per_node=None, topology="switch", microbatc
 
 def exchanged(given_plan):
     rows = ledger(prepare(given_plan).workload, given_plan.parallelism.degrees)
-    return {(r.op, r.axis): (r.bytes, r.count) for r in rows}[
-        "neighbour-exchange", "tensor"
-    ]
+    return {(r.op, r.axis): (r.bytes, r.count) for r in rows}["neighbour-exchange", "tensor"]
 
 
 @pytest.mark.parametrize(("data", "micro", "m"), [(1, 2, 1), (2, 3, 2)])
@@ -115,12 +113,9 @@ def test_engines_agree_and_folding_changes_nothing(tensor, data, is_spread, topo
 def test_on_a_star_of_nodes_an_exchange_takes_as_long_as_on_a_switch():
     """Busy ports are all there is on either; the star's are links."""
     one, other = (
-        prepare(plan(16, per_node=1, topology=topology))
-        for topology in ("switch", "star")
+        prepare(plan(16, per_node=1, topology=topology)) for topology in ("switch", "star")
     )
-    times = [
-        max(longest_path(build_graph(j.workload, j.prices)).end) for j in (one, other)
-    ]
+    times = [max(longest_path(build_graph(j.workload, j.prices)).end) for j in (one, other)]
     assert times[0] == pytest.approx(times[1], rel=2e-3)
 
 

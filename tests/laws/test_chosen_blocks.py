@@ -144,8 +144,5 @@ def test_stages_balanced_by_time_give_repeated_blocks_more_room():
     heavy = {"hidden": 4096, "layers": 12, "pipeline": 2, "length": 2048, "micro": 4}
     first = chosen({"blocks": ":6"}, **heavy)
     balanced = prepare(first.replace({"parallelism.balance": "time"}))
-    blocks = [
-        sum(layer.role == "block" for layer in low.stage.layers)
-        for low in balanced.stages
-    ]
+    blocks = [sum(layer.role == "block" for layer in low.stage.layers) for low in balanced.stages]
     assert blocks[0] < blocks[1]

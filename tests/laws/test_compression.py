@@ -29,11 +29,7 @@ def replicas(count, compression=None, link="ethernet-10", **keys):
             "synchronization": {"overlap": False}
             | ({"compression": compression} if compression else {})
             | keys,
-            "cluster": {
-                "device": "v100-sxm2-16gb",
-                "nodes": count,
-                "network": {"link": link},
-            },
+            "cluster": {"device": "v100-sxm2-16gb", "nodes": count, "network": {"link": link}},
         }
     )
 
@@ -85,9 +81,7 @@ def test_power_sgd_sends_what_its_authors_counted():
     steps = 50_000 / (16 * 128)
     for rank, measured in ((None, 1023), (1, 4), (2, 8), (4, 14)):
         keys = {"compression": "power-sgd", "compression_rank": rank} if rank else {}
-        given_plan = replicas(16, **keys).replace(
-            {"model": {"name": "resnet18"}, "batch.micro": 8}
-        )
+        given_plan = replicas(16, **keys).replace({"model": {"name": "resnet18"}, "batch.micro": 8})
         ((size, _),) = sent(given_plan).values()
         size -= 4 * 990 * (rank + 1 if rank else 513)
         assert size * steps / 2**20 == pytest.approx(measured, rel=0.05, abs=0.5)
@@ -128,8 +122,7 @@ def test_compressing_pays_on_slow_links_only(compression):
 def test_gathers_grow_with_replicas_and_sums_do_not():
     for compression in METHODS:
         few, many = (
-            sum(size for size, _ in sent(replicas(p, compression)).values())
-            for p in (8, 16)
+            sum(size for size, _ in sent(replicas(p, compression)).values()) for p in (8, 16)
         )
         grown = {"top-k": 2, "sign": 2}.get(compression, 1)
         assert many == pytest.approx(grown * few, rel=0.1)
@@ -151,10 +144,7 @@ def test_servers_of_a_step_take_as_long_as_those_of_a_run(compression):
     large = {"model": {"name": "bert-base"}, "batch.micro": 1, "batch.global": 4}
     keys = large | {"synchronization.scheme": "parameter-server"}
     step = simulate(replicas(4, compression).replace(keys))
-    keys |= {
-        "synchronization.scheme": "backup-workers",
-        "synchronization.overlap": None,
-    }
+    keys |= {"synchronization.scheme": "backup-workers", "synchronization.overlap": None}
     run_ = simulate(replicas(4, compression).replace(keys))
     assert step.step_time_s == pytest.approx(run_.step_time_s, rel=0.02)
 
@@ -204,16 +194,13 @@ def test_a_node_with_servers_compresses_its_sum_once(place):
 @pytest.mark.parametrize("scheme", ["all-reduce", "parameter-server"])
 def test_a_compression_that_leaves_nothing_out_sends_what_a_plain_scheme_does(scheme):
     plain = replicas(4, scheme=scheme)
-    assert sent(replicas(4, "random-k", compression_share=1, scheme=scheme)) == sent(
-        plain
-    )
+    assert sent(replicas(4, "random-k", compression_share=1, scheme=scheme)) == sent(plain)
 
 
 @pytest.mark.parametrize("zero", [1, 2, 3])
 def test_states_that_are_divided_are_reduced_in_half_the_bytes(zero):
     whole, small = (
-        replicas(4, method).replace({"parallelism.zero": zero})
-        for method in (None, "bf16")
+        replicas(4, method).replace({"parallelism.zero": zero}) for method in (None, "bf16")
     )
     size, count = sent(whole)["reduce-scatter"]
     assert sent(small) == sent(whole) | {"reduce-scatter": (size / 2, count)}
@@ -247,9 +234,7 @@ def test_nodes_exchange_factors_of_what_each_device_has():
 
 def test_one_replica_compresses_nothing():
     assert sent(replicas(1, "sign")) == {}
-    assert (
-        simulate(replicas(1, "sign")).step_time_s == simulate(replicas(1)).step_time_s
-    )
+    assert simulate(replicas(1, "sign")).step_time_s == simulate(replicas(1)).step_time_s
 
 
 @settings(derandomize=True, deadline=None, max_examples=20)
@@ -336,8 +321,7 @@ def test_every_bucket_pays_the_latency_of_its_whole_exchange(between_nodes):
     result = simulate(given_plan)
     rows = [row for row in result.messages[0] if row.kind.axis != "shard"]
     buckets, gathers = (
-        sum(row.count for row in rows if row.kind.op == op)
-        for op in ("all-to-all", "all-gather")
+        sum(row.count for row in rows if row.kind.op == op) for op in ("all-to-all", "all-gather")
     )
     assert gathers == buckets > 10
     assert result.step_time_s > buckets * nodes * latency
@@ -363,8 +347,7 @@ def test_lora_works_with_every_compression(compression, split):
     changes = {f"parallelism.{split}": 2, "parallelism.data": 2}
     changes = {} if split == "data" else changes
     whole, small = (
-        simulate(with_lora(each, changes, overlap=True)).ledger
-        for each in (None, compression)
+        simulate(with_lora(each, changes, overlap=True)).ledger for each in (None, compression)
     )
     before, after = (
         sum(row.bytes for row in rows if row.axis == "data") for rows in (whole, small)

@@ -34,20 +34,11 @@ def plan(scheme="in-turn", data=4, micro=8, microbatches=1, **rule):
                 "layers": [
                     {"match": "fc*", "split": "samples"}
                     if scheme is None
-                    else {
-                        "match": "fc[234]",
-                        "split": "neurons",
-                        "scheme": scheme,
-                        **rule,
-                    },
+                    else {"match": "fc[234]", "split": "neurons", "scheme": scheme, **rule}
                 ],
             },
             "training": {"precision": "fp32", "optimizer": "momentum"},
-            "cluster": {
-                "device": "k20",
-                "devices_per_node": data,
-                "fabric": "pcie-2-x16",
-            },
+            "cluster": {"device": "k20", "devices_per_node": data, "fabric": "pcie-2-x16"},
         }
     )
 
@@ -89,10 +80,7 @@ def test_all_at_once_there_is_one_portion_of_all_samples():
     one = E * micro * data
     gathers = 1 + len(inner) + 1
     assert rows["all-gather"] == (m * one * (first + sum(inner) + logits), m * gathers)
-    assert rows["reduce-scatter"] == (
-        m * one * (first + sum(inner)),
-        m * (1 + len(inner)),
-    )
+    assert rows["reduce-scatter"] == (m * one * (first + sum(inner)), m * (1 + len(inner)))
     assert "broadcast" not in rows
 
 
@@ -109,10 +97,7 @@ def test_in_slices_every_portion_has_a_part_of_each_replicas_samples():
 
 
 def test_all_schemes_send_the_same_bytes():
-    sums = {
-        scheme: sum(size for size, _ in rows_of(plan(scheme)).values())
-        for scheme in SCHEMES
-    }
+    sums = {scheme: sum(size for size, _ in rows_of(plan(scheme)).values()) for scheme in SCHEMES}
     assert len(set(sums.values())) == 1
 
 
@@ -121,9 +106,7 @@ def test_replicas_together_do_what_the_undivided_layers_do():
     model = given_plan.build_model()
     portions = make_portions(given_plan, model)
     dense = model.layers[1:]
-    assert portions.count * 4 * portions.parameters == 4 * sum(
-        layer.parameters for layer in dense
-    )
+    assert portions.count * 4 * portions.parameters == 4 * sum(layer.parameters for layer in dense)
     assert portions.layers == dense
 
 
@@ -138,8 +121,7 @@ def test_memory_holds_a_part_of_the_dense_weights(scheme):
 
 def test_more_at_once_keeps_more_activations():
     kept = {
-        scheme: make_portions(plan(scheme), plan(scheme).build_model()).kept
-        for scheme in SCHEMES
+        scheme: make_portions(plan(scheme), plan(scheme).build_model()).kept for scheme in SCHEMES
     }
     assert kept["in-turn"] == kept["in-slices"] < kept["all-at-once"]
 
@@ -150,8 +132,7 @@ def test_updates_of_each_portion_cost_passes_over_the_weights():
         job = prepare(plan("in-turn", data=4, updates=updates))
         graph = build_graph(job.workload, job.prices)
         times[updates] = sum(
-            busy * len(ranks)
-            for busy, ranks in zip(graph.busy, graph.ranks, strict=True)
+            busy * len(ranks) for busy, ranks in zip(graph.busy, graph.ranks, strict=True)
         )
         portions = job.stages[0].portions
     # A momentum step in fp32 moves 24 bytes a weight: 3 further times for 4 portions.

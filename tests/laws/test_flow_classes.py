@@ -132,9 +132,7 @@ def test_merged_layers_keep_the_step_time_and_every_sum(monkeypatch, changes):
     assert link_bytes(merged) == pytest.approx(link_bytes(apart))
     assert merged.ledger == apart.ledger
     for name in ("count", "alone_s"):
-        sums = [
-            sum(row[name] for row in each["messages"]) for each in (found, expected)
-        ]
+        sums = [sum(row[name] for row in each["messages"]) for each in (found, expected)]
         assert sums[0] == pytest.approx(sums[1])
 
 
@@ -165,9 +163,7 @@ def test_bounds_that_agree_give_the_time_of_staggered_messages(spread):
 
 
 @pytest.mark.parametrize(
-    "network",
-    [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}],
-    ids=str,
+    "network", [{}, {"topology": "rail-optimized", "groups": 4}, {"multipath": "hashed"}], ids=str
 )
 def test_many_rings_of_one_shape_lose_nothing_by_sharing_a_search(monkeypatch, network):
     tables = moe().model_dump(by_alias=True, exclude_unset=True)

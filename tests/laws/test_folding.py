@@ -30,9 +30,7 @@ def assert_folding_changes_nothing(given_plan):
             each["exposed_communication_s"] += each.pop("host_s")
     for part, seconds in expected.items():
         assert parts[part] == pytest.approx(seconds, abs=1e-9 * one.step_time), part
-    assert ledger(unfolded.workload, mesh.degrees) == ledger(
-        folded.workload, mesh.degrees
-    )
+    assert ledger(unfolded.workload, mesh.degrees) == ledger(folded.workload, mesh.degrees)
 
 
 @given(plans(max_degree=3, max_microbatches=4))
@@ -56,9 +54,7 @@ def test_folding_changes_little_where_messages_slow_kernels(small):
 
 
 def test_folding_changes_nothing_over_512_microbatches():
-    assert_folding_changes_nothing(
-        plan(tensor=2, pipeline=4, data=2, microbatches=512, per_node=4)
-    )
+    assert_folding_changes_nothing(plan(tensor=2, pipeline=4, data=2, microbatches=512, per_node=4))
 
 
 @pytest.mark.parametrize("recompute", ["none", "selective", "full"])
@@ -70,9 +66,7 @@ def test_folding_changes_nothing_with_everything_on(recompute):
         "overlap": True,
         "recompute": recompute,
     }
-    given_plan = plan(
-        tensor=2, pipeline=4, data=2, microbatches=8, per_node=2, **everything
-    )
+    given_plan = plan(tensor=2, pipeline=4, data=2, microbatches=8, per_node=2, **everything)
     assert_folding_changes_nothing(given_plan)
 
 
@@ -92,10 +86,7 @@ def test_ledgers_are_equal_to_the_last_bit_where_messages_are_no_whole_bytes():
         layers=2,
     )
     rows = [
-        ledger(
-            prepare(given_plan, is_folded=is_folded).workload,
-            given_plan.parallelism.degrees,
-        )
+        ledger(prepare(given_plan, is_folded=is_folded).workload, given_plan.parallelism.degrees)
         for is_folded in (True, False)
     ]
     assert any(row.bytes % 1 for row in rows[0])
@@ -139,8 +130,7 @@ def test_extrapolation_counts_the_casts_of_compressed_gradients_in_every_micro_b
         "cluster": {"device": "a100", "nodes": 2, "network": {"link": "roce-10"}},
     }
     short, whole = (
-        simulate(Plan.from_mapping(tables), is_folded=is_folded)
-        for is_folded in (True, False)
+        simulate(Plan.from_mapping(tables), is_folded=is_folded) for is_folded in (True, False)
     )
     assert short.rounds.rest > 0
     assert short.step_time_s == pytest.approx(whole.step_time_s, rel=1e-9)

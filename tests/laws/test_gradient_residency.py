@@ -14,9 +14,7 @@ GIB = 2**30
 WITH_ZERO = [None, *sorted(set(get_args(Library)) - {"tensorflow", "mxnet"})]
 
 
-def memory(
-    library, devices, microbatches, micro=1, model=None, *, foreach=False, **mesh
-):
+def memory(library, devices, microbatches, micro=1, model=None, *, foreach=False, **mesh):
     tables = {
         "model": {"name": "llama3-8b", "sequence_length": 2048, **(model or {})},
         "batch": {"global": devices * microbatches * micro, "micro": micro},
@@ -72,8 +70,6 @@ def test_fine_tuning_mistral_7b_fits_one_a100():
     That is five copies of the weights, in the step of Adam's foreach implementation.
     """
     mistral = {"vocabulary": 32000, "sequence_length": 4096}
-    found = memory(
-        "hf-ddp-5", 1, 1, micro=8, model=mistral, foreach=True, recompute="full"
-    )
+    found = memory("hf-ddp-5", 1, 1, micro=8, model=mistral, foreach=True, recompute="full")
     assert found.allocated == pytest.approx(67.5 * GIB, rel=0.01)
     assert found.total < 79 * GIB

@@ -23,9 +23,7 @@ MOE = {
 
 
 def plan(base, **changes):
-    dotted = {
-        key.replace("__", "."): changes.pop(key) for key in [*changes] if "__" in key
-    }
+    dotted = {key.replace("__", "."): changes.pop(key) for key in [*changes] if "__" in key}
     return Plan.from_mapping(base).replace(dotted, **changes)
 
 
@@ -46,8 +44,7 @@ def test_trays_take_as_long_as_the_racks_they_fill(device):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "domains", "size"),
-    [(2, 1, 8), (18, 1, 72), (19, 2, 40), (64, 4, 64), (72, 4, 72)],
+    ("nodes", "domains", "size"), [(2, 1, 8), (18, 1, 72), (19, 2, 40), (64, 4, 64), (72, 4, 72)]
 )
 def test_default_domains_share_racks_equally(nodes, domains, size):
     built = plan(MOE, nodes=nodes, expert=4, batch__global=4 * nodes).build_cluster()
@@ -174,9 +171,7 @@ def test_ulysses_is_exported_where_it_exists():
 
 def test_dualpipe_v_is_half_a_dualpipe():
     """The same stages on half the GPUs: as long for half the batch, as much memory."""
-    folded = simulate(
-        plan(DENSE, pipeline=4, schedule="dualpipe-v", devices_per_node=4)
-    )
+    folded = simulate(plan(DENSE, pipeline=4, schedule="dualpipe-v", devices_per_node=4))
     both = simulate(plan(DENSE, pipeline=8, schedule="dualpipe", batch__global=32))
     assert folded.step_time_s == pytest.approx(both.step_time_s, rel=0.03)
     assert folded.memory.weights == pytest.approx(both.memory.weights, rel=0.01)

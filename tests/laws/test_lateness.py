@@ -20,9 +20,7 @@ def compute_s(keys=None, **choices):
 
 @pytest.mark.parametrize(("data", "microbatches"), [(8, 1), (8, 16), (64, 1)])
 def test_kernels_take_as_long_as_on_the_slowest_device(data, microbatches):
-    one, many = (
-        compute_s(data=devices, microbatches=microbatches) for devices in (1, data)
-    )
+    one, many = (compute_s(data=devices, microbatches=microbatches) for devices in (1, data))
     lasting = lateness(default_values()["site.stragglers"], data, 1)
     assert many / one == pytest.approx(lasting, rel=1e-9)
 

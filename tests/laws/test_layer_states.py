@@ -55,10 +55,7 @@ def test_layers_that_are_not_divided_are_not_gathered(engine):
     rows = sent(divided(3, {"blocks": "1::3", "zero": 0}), engine)
     units = LAYERS - k
     assert rows == {
-        ("all-gather", "shard"): (
-            M * E * (2 * units * BLOCK + ROOT),
-            M * (2 * units + 1),
-        ),
+        ("all-gather", "shard"): (M * E * (2 * units * BLOCK + ROOT), M * (2 * units + 1)),
         ("reduce-scatter", "shard"): (M * G * (units * BLOCK + ROOT), M * (units + 1)),
         ("all-reduce", "data"): (G * k * BLOCK, k),
         ("all-reduce", "shard"): (NORM, 1),
@@ -73,10 +70,7 @@ def test_layers_that_stay_are_gathered_once_a_microbatch(engine):
     k = 4
     rows = sent(divided(3, {"blocks": ":4", "reshard": False}), engine)
     gathers = 2 * (LAYERS - k) + k
-    assert rows["all-gather", "shard"] == (
-        M * E * (gathers * BLOCK + ROOT),
-        M * (gathers + 1),
-    )
+    assert rows["all-gather", "shard"] == (M * E * (gathers * BLOCK + ROOT), M * (gathers + 1))
     others = divided(3, {"blocks": "4:", "reshard": True})
     mirrored = others.replace({"parallelism.reshard": False})
     assert sent(mirrored, engine) == rows
@@ -124,8 +118,7 @@ def test_states_are_those_of_each_layers_own_stage(zero):
     parts = [1 / N if zero >= stage else 1 for stage in (3, 2, 1)]
     found = (held.weights, held.gradients, held.optimizer)
     assert found == tuple(
-        size * (rest / N + k * BLOCK * part)
-        for size, part in zip((4, G, ADAM), parts, strict=True)
+        size * (rest / N + k * BLOCK * part) for size, part in zip((4, G, ADAM), parts, strict=True)
     )
 
 

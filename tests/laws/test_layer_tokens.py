@@ -42,9 +42,7 @@ def test_keys_and_values_go_around_in_some_layers_and_are_gathered_in_others(eng
     scatters as much. The other two pass K on c - 1 times forward and
     2 (c - 1) K, in c messages, backward, as in `test_ledger_context`.
     """
-    rows = sent(
-        chosen({"blocks": "::2", "context_method": "all-gather"}, context=C), engine
-    )
+    rows = sent(chosen({"blocks": "::2", "context_method": "all-gather"}, context=C), engine)
     calls = LAYERS // 2 * M
     assert rows["all-gather", "context"] == (calls * 2 * C * OWN, calls * 2)
     assert rows["reduce-scatter", "context"] == (calls * C * OWN, calls)
@@ -54,17 +52,13 @@ def test_keys_and_values_go_around_in_some_layers_and_are_gathered_in_others(eng
 
 @BOTH
 @pytest.mark.parametrize(("recompute", "forwards"), [("none", 1), ("full", 2)])
-def test_blocks_of_whole_samples_gather_tokens_before_and_slice_after(
-    recompute, forwards, engine
-):
+def test_blocks_of_whole_samples_gather_tokens_before_and_slice_after(recompute, forwards, engine):
     """Three of L = 4 blocks gather e b s h bytes of tokens in forward, once more where
     the forward is computed again, and sum as many bytes of gradients to where tokens
     came from. Slices cost nothing, and no keys and values go between devices: those of
     the fourth block only.
     """
-    rows = sent(
-        chosen({"blocks": ":3", "context": 1}, context=C, recompute=recompute), engine
-    )
+    rows = sent(chosen({"blocks": ":3", "context": 1}, context=C, recompute=recompute), engine)
     calls, size = 3 * M, E * B * S * H
     gathers = calls * forwards
     assert rows["all-gather", "context"] == (gathers * size, gathers)
@@ -129,22 +123,11 @@ def test_devices_hold_all_experts_of_such_layers():
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 @pytest.mark.parametrize(
     "rule",
-    [
-        {"context": 1},
-        {"context_method": "all-gather"},
-        {"expert": 1},
-        {"expert": 1, "context": 1},
-    ],
+    [{"context": 1}, {"context_method": "all-gather"}, {"expert": 1}, {"expert": 1, "context": 1}],
 )
 def test_engines_agree_where_layers_divide_tokens_otherwise(rule, zero):
     small = chosen(
-        {"blocks": "::2", **rule},
-        pipeline=2,
-        context=2,
-        data=2,
-        expert=2,
-        overlap=True,
-        **MIX,
+        {"blocks": "::2", **rule}, pipeline=2, context=2, data=2, expert=2, overlap=True, **MIX
     ).replace({"parallelism.zero": zero})
     # A folded op that waits for its host spreads the overlap slowdown evenly.
     profile = slowed_profile(small)

@@ -42,14 +42,7 @@ def test_tensor_parallel_sends_four_or_six_all_reduces_a_block(recompute, per_bl
     """
     b, m, d, layers = 3, 5, 2, 4
     rows = rows_of(
-        plan(
-            tensor=4,
-            data=d,
-            micro=b,
-            microbatches=m,
-            layers=layers,
-            recompute=recompute,
-        )
+        plan(tensor=4, data=d, micro=b, microbatches=m, layers=layers, recompute=recompute)
     )
     large, small = per_block * layers + 2, 3
     size = m * d * (large * b * S * H * E + small * 4 * b * S)
@@ -76,35 +69,19 @@ def test_sequence_parallel_gathers_and_scatters_instead():
     projection and fc2 (h each). The position table's gradient is whole on every rank.
     """
     b, m, d, layers = 3, 5, 2, 4
-    rows = rows_of(
-        plan(
-            tensor=4,
-            data=d,
-            micro=b,
-            microbatches=m,
-            layers=layers,
-            sequence=True,
-        )
-    )
+    rows = rows_of(plan(tensor=4, data=d, micro=b, microbatches=m, layers=layers, sequence=True))
     part, groups = b * S * H * E, m * d
     gathers, scatters = 6 * layers + 1 + 2, 4 * layers + 1 + 1
     assert rows["all-gather", "tensor"] == (groups * gathers * part, groups * gathers)
-    assert rows["reduce-scatter", "tensor"] == (
-        groups * scatters * part,
-        groups * scatters,
-    )
+    assert rows["reduce-scatter", "tensor"] == (groups * scatters * part, groups * scatters)
     replicated = layers * (2 * 2 * H + 2 * H) + 2 * H
     loss = groups * 3 * 4 * b * S
     assert rows["all-reduce", "tensor"] == (loss + d * G * replicated, 3 * groups + d)
 
 
 @pytest.mark.parametrize("sequence", [False, True])
-@pytest.mark.parametrize(
-    ("schedule", "chunks"), [("gpipe", 1), ("1f1b", 1), ("interleaved", 2)]
-)
-def test_pipeline_sends_activations_forward_and_gradients_back(
-    schedule, chunks, sequence
-):
+@pytest.mark.parametrize(("schedule", "chunks"), [("gpipe", 1), ("1f1b", 1), ("interleaved", 2)])
+def test_pipeline_sends_activations_forward_and_gradients_back(schedule, chunks, sequence):
     """Each of the t·d ranks of a stage sends b·s·h·e / t each way over each boundary.
 
     There are p·v - 1 boundaries. Without sequence parallelism the tensor ranks of the
@@ -140,9 +117,7 @@ def test_data_parallel_sums_every_gradient_once(overlap):
     all of the rest.
     """
     t, d, layers = 2, 3, 4
-    rows = rows_of(
-        plan(tensor=t, data=d, layers=layers, overlap=overlap, bucket="40 kB")
-    )
+    rows = rows_of(plan(tensor=t, data=d, layers=layers, overlap=overlap, bucket="40 kB"))
     whole = S * H + 2 * H + layers * (2 * 2 * H + 2 * H)
     divided = V * H + layers * (12 * H**2 + 3 * H + 4 * H)
     size, count = rows["all-reduce", "data"]

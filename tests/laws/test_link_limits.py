@@ -5,9 +5,7 @@ import pytest
 from rehearsal import Plan, simulate
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies import catalogue
 
 SIZE = 2**26
@@ -18,12 +16,7 @@ STATUS = "\n\tGPU0\tGPU1\nGPU0\tX\tNS\nGPU1\tNS\tX\n"
 
 def cluster(link, nics, per_node=4, nodes=4, device="a100-sxm4-80gb", **network):
     network |= {"link": link, "adapters_per_node": nics}
-    return {
-        "device": device,
-        "nodes": nodes,
-        "devices_per_node": per_node,
-        "network": network,
-    }
+    return {"device": device, "nodes": nodes, "devices_per_node": per_node, "network": network}
 
 
 def collective(where, pattern="all-reduce", algorithm="auto", size=SIZE):
@@ -35,9 +28,7 @@ def collective(where, pattern="all-reduce", algorithm="auto", size=SIZE):
 def training(where, **tables):
     batch = {"global": 4 * where["nodes"] * where["devices_per_node"], "micro": 4}
     model = {"name": "gpt2", "layers": 2}
-    return Plan.from_mapping(
-        {"model": model, "batch": batch, "cluster": where} | tables
-    )
+    return Plan.from_mapping({"model": model, "batch": batch, "cluster": where} | tables)
 
 
 CLUSTERS = [
@@ -68,8 +59,7 @@ def test_training_on_a_star_takes_as_long_as_on_the_switch(where, tables):
 @pytest.mark.parametrize("shape", [(1, 1, 5), (1, 2, 3), (2, 4, 4), (1, 2, 8)])
 @pytest.mark.parametrize("size", [2**22, 2**30])
 @pytest.mark.parametrize(
-    "asked",
-    [("all-reduce", "auto"), ("all-reduce", "double-binary-tree"), ("reduce", "chain")],
+    "asked", [("all-reduce", "auto"), ("all-reduce", "double-binary-tree"), ("reduce", "chain")]
 )
 def test_trees_and_chains_take_as_long_on_a_star(shape, size, asked):
     where = ("infiniband-ndr", *shape, "h100-sxm5-80gb")
@@ -85,9 +75,7 @@ def test_a_straggler_does_not_stretch_the_wait_for_other_stages_messages():
         synchronization={"overlap": False},
     )
     even = simulate(plan)
-    slow = simulate(
-        plan.replace({"cluster.stragglers": [{"nodes": [1], "slowdown": 2}]})
-    )
+    slow = simulate(plan.replace({"cluster.stragglers": [{"nodes": [1], "slowdown": 2}]}))
     all_kernels = 2 * (even.breakdown.compute_s + even.breakdown.host_s)
     assert 0 < slow.step_time_s - even.step_time_s <= all_kernels * (1 + 1e-6)
 
@@ -137,8 +125,7 @@ def least_bytes(pattern, nodes, per_node):
     [row for row in TABLE if row[0] not in {"barrier", "neighbour-exchange"}],
 )
 @pytest.mark.parametrize(
-    "machine",
-    [("a100-sxm4-80gb", 4, 8, 8), ("h100", 2, 8, 1), ("mi300x", 8, 2, 2)],
+    "machine", [("a100-sxm4-80gb", 4, 8, 8), ("h100", 2, 8, 1), ("mi300x", 8, 2, 2)]
 )
 def test_no_collective_beats_its_cables(pattern, algorithm, machine):
     device, nodes, per_node, nics = machine

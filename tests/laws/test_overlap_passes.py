@@ -258,11 +258,7 @@ def test_a_mixture_takes_turns_as_in_the_source():
             "layers": 2,
         }
     )
-    sent = [
-        op.name
-        for op in job.workload.ops
-        if op.stream == "exchange" and op.ranks == (0,)
-    ]
+    sent = [op.name for op in job.workload.ops if op.stream == "exchange" and op.ranks == (0,)]
     words = ["combine", "dispatch", "dispatch", "combine"]
     assert words == [name.split()[0] for name in sent[:4]]
     forward, backward = sent[1].split()[-1], sent[0].split()[-1]
@@ -313,9 +309,7 @@ def test_deepseek_v3_hides_most_of_its_all_to_alls():
     """
     exposed, speeds = [], []
     for is_paired in (True, False):
-        given_plan = Plan.from_mapping(DEEPSEEK).replace(
-            {"parallelism.overlap_passes": is_paired}
-        )
+        given_plan = Plan.from_mapping(DEEPSEEK).replace({"parallelism.overlap_passes": is_paired})
         result = predict(given_plan, engine="analytical")
         rows, _ = result.messages
         both_ways = [row for row in rows if row.kind.op == "all-to-all"]

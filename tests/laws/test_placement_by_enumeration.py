@@ -69,9 +69,7 @@ def blocks_by_hand(axis, degrees, data):
 
 
 @pytest.mark.parametrize("axis", AXES)
-@pytest.mark.parametrize(
-    "sizes", [*itertools.product((1, 2), (1, 2, 3), (2, 4))], ids=str
-)
+@pytest.mark.parametrize("sizes", [*itertools.product((1, 2), (1, 2, 3), (2, 4))], ids=str)
 def test_groups_of_a_stage_are_those_of_the_coordinates(axis, sizes):
     tensor, context, data = sizes
     degrees = Degrees(tensor, data, 1, context, expert=2, shard=data)
@@ -103,8 +101,6 @@ def test_a_group_is_on_the_network_if_any_like_it_leaves_its_node(mesh, is_near)
 
 def test_one_transfer_has_a_whole_adapter_when_nobody_shares_it():
     # 16 stages of one rank on 2 nodes: only stages 7 and 8 meet on the network.
-    placed = group(
-        "pipeline", Degrees(1, 1, 16), cluster_of(16), load_profile("generic"), (7, 8)
-    )
+    placed = group("pipeline", Degrees(1, 1, 16), cluster_of(16), load_profile("generic"), (7, 8))
     link = cluster_of(16).network
     assert placed.bandwidth == link.efficiency * link.bandwidth

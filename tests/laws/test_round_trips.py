@@ -10,9 +10,7 @@ from rehearsal.simulator.primitives.schedules.actions import Action
 from tests.laws.small_plans import plans
 from tests.oracles.schedule_text import read, written
 
-actions = st.builds(
-    Action, st.integers(0, 9999), st.sampled_from("FBIW"), st.integers(0, 9999)
-)
+actions = st.builds(Action, st.integers(0, 9999), st.sampled_from("FBIW"), st.integers(0, 9999))
 
 
 @given(plans())

@@ -46,20 +46,8 @@ def ring(rate):
 # Key, name of the file, two contents, and what else the plan needs.
 ETHERNET = {"cluster.network.link": "roce-100"}
 FILES = {
-    "device": (
-        "cluster.device",
-        "a.toml",
-        SHEET.format(300),
-        SHEET.format(30),
-        ETHERNET,
-    ),
-    "profile": (
-        "cluster.profile",
-        "a.toml",
-        PROFILE.format(0.8),
-        PROFILE.format(0.2),
-        {},
-    ),
+    "device": ("cluster.device", "a.toml", SHEET.format(300), SHEET.format(30), ETHERNET),
+    "profile": ("cluster.profile", "a.toml", PROFILE.format(0.8), PROFILE.format(0.2), {}),
     "config": ("model.file", "config.json", config(2), config(6), {"model.name": None}),
     "graph": (
         "cluster.network.file",
@@ -204,13 +192,11 @@ def test_numpy_values_in_scale_search_and_simulate():
         return json.dumps(first.to_json()) == json.dumps(second.to_json())
 
     assert same(
-        scale(plan, {"cluster.nodes": 2 ** np.arange(3)}),
-        scale(plan, {"cluster.nodes": [1, 2, 4]}),
+        scale(plan, {"cluster.nodes": 2 ** np.arange(3)}), scale(plan, {"cluster.nodes": [1, 2, 4]})
     )
     both = ("cluster.nodes", "batch.micro")
     assert same(
-        scale(plan, {both: np.array([[1, 2], [2, 4]])}),
-        scale(plan, {both: [(1, 2), (2, 4)]}),
+        scale(plan, {both: np.array([[1, 2], [2, 4]])}), scale(plan, {both: [(1, 2), (2, 4)]})
     )
     assert same(
         search(plan, nodes=np.array([1]), margin=np.float32(0.25)),

@@ -48,10 +48,7 @@ def test_every_rate_doubled_and_every_latency_halved_halves_the_step(small):
 
 FASTER = {
     "peak": lambda c, p, x: (_device(c, peak=_all(c.device.peak, x)), p),
-    "memory": lambda c, p, x: (
-        _device(c, memory_bandwidth=x * c.device.memory_bandwidth),
-        p,
-    ),
+    "memory": lambda c, p, x: (_device(c, memory_bandwidth=x * c.device.memory_bandwidth), p),
     "fabric": lambda c, p, x: (_link(c, "fabric", x), p),
     "network": lambda c, p, x: (_link(c, "network", x), p),
     "kernel": lambda c, p, x: (c, replace(p, kernel_time=p.kernel_time / x)),

@@ -38,9 +38,7 @@ def bytes_of(given_plan):
 
 @pytest.mark.parametrize("microbatches", [1, 3])
 @pytest.mark.parametrize("overlap_gather", [False, True])
-def test_zero_1_scatters_gradients_and_gathers_parameters_once(
-    microbatches, overlap_gather
-):
+def test_zero_1_scatters_gradients_and_gathers_parameters_once(microbatches, overlap_gather):
     """Rajbhandari et al., arXiv:1910.02054, section 7.1: 2 Ψ, as an all-reduce.
 
     Four replicas of Ψ parameters: after the last micro-batch a reduce-scatter of g Ψ,
@@ -116,10 +114,7 @@ def test_zero_3_gathers_each_layer_twice_and_the_root_once():
     gathered = m * E * (2 * layers * BLOCK + ROOT)
     assert rows == {
         ("all-gather", "shard"): (gathered, m * (2 * layers + 1)),
-        ("reduce-scatter", "shard"): (
-            m * G * (layers * BLOCK + ROOT),
-            m * (layers + 1),
-        ),
+        ("reduce-scatter", "shard"): (m * G * (layers * BLOCK + ROOT), m * (layers + 1)),
         ("all-reduce", "shard"): (NORM, 1),
     }
 
@@ -270,10 +265,7 @@ def test_weights_gathered_by_themselves_are_gathered_for_every_use(microbatches)
     full, none = rows("full"), rows("none")
     once, again = table + layers * 2 * block, layers * (block - last)
     assert none["all-gather", "shard"] == (m * E * once, m * (1 + layers * 8))
-    assert full["all-gather", "shard"] == (
-        m * E * (once + again),
-        m * (1 + layers * 11),
-    )
+    assert full["all-gather", "shard"] == (m * E * (once + again), m * (1 + layers * 11))
     kept = layers * 4 * h + S * h + 2 * h
     sizes = table + layers * block + kept
     reduced = (m * G * sizes, m * (2 + layers * 5))
@@ -297,10 +289,7 @@ def test_torch_pads_tensors_that_ranks_do_not_divide():
         }
     )
     first, padded = 16 * 32 + 32, 12 * (32 + 1)
-    torch, megatron = (
-        bytes_of(given),
-        bytes_of(given.replace({"training.framework": "megatron"})),
-    )
+    torch, megatron = (bytes_of(given), bytes_of(given.replace({"training.framework": "megatron"})))
     assert torch["all-gather", "shard"] == 4 * (2 * first + padded)
     assert torch["reduce-scatter", "shard"] == 4 * (first + padded)
     assert megatron["reduce-scatter", "shard"] == 4 * (first + 10 * 33)

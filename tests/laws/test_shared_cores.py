@@ -50,9 +50,7 @@ def run_ops(rows, cores, slowdown=0.0, engine=simulate_events):
     prices = {body: row[2] for body, row in zip(bodies, rows, strict=True)}
     ops = tuple(
         Op(str(i), (rank,), stream, body, after, False)
-        for i, (body, (rank, stream, _, after)) in enumerate(
-            zip(bodies, rows, strict=True)
-        )
+        for i, (body, (rank, stream, _, after)) in enumerate(zip(bodies, rows, strict=True))
     )
     roles = tuple(Role(0, rank, 0, 1) for rank in range(8))
     return engine(build_graph(Workload(roles, ops), prices, slowdown, cores))
@@ -141,8 +139,7 @@ def test_the_price_of_sending_is_in_compute_of_the_event_engine_alone():
     assert after.breakdown.compute_s > before.breakdown.compute_s
     assert after.breakdown.total == pytest.approx(after.step_time_s, rel=ROUNDING)
     paths = [
-        simulate(plan, profile=each, engine="analytical").step_time_s
-        for each in (profile, dear)
+        simulate(plan, profile=each, engine="analytical").step_time_s for each in (profile, dear)
     ]
     assert paths[0] == paths[1]
 

@@ -213,9 +213,7 @@ def test_a_stream_on_other_links_changes_nothing():
 
 def test_the_analytical_engine_sees_no_cross_traffic():
     cross = {"from": 0, "to": 1, "rate": "10 Gbit/s"}
-    alone, shared = (
-        networked("ring", **LARGE, background=some) for some in ((), [cross])
-    )
+    alone, shared = (networked("ring", **LARGE, background=some) for some in ((), [cross]))
     assert step(alone) == step(shared)
 
 
@@ -261,9 +259,7 @@ def test_a_stream_never_gets_more_than_it_asks_for():
     wiring = Wiring(network=build("ring", hosts=3, bandwidth=1.0, latency=0.0))
     for asked, end in ((0.25, 4 / 0.75), (0.5, 8.0), (np.inf, 8.0)):
         source = stream(wiring, (0, 1), asked)
-        times = simulate_shared(
-            one_message(wiring, 4.0), wiring.bandwidth, sources=[source]
-        )
+        times = simulate_shared(one_message(wiring, 4.0), wiring.bandwidth, sources=[source])
         assert times.end == pytest.approx([end], rel=ROUNDING)
 
 

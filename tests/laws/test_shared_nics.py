@@ -27,9 +27,7 @@ def test_hybrid_sharding_across_nodes_takes_the_time_of_all_its_bytes(micro_batc
     given = plan(micro_batches, 4, zero=2, shard=2)
     result = simulate(given)
     # Between two ranks, an all-reduce sends its whole buffer and the others half.
-    sent = sum(
-        row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger
-    )
+    sent = sum(row.bytes * (2 if row.op == "all-reduce" else 1) for row in result.ledger)
     assert 1 <= result.step_time_s / (sent / 4 / LINE_RATE) < 1.1
     assert analytical_step_time(staged(given)) == pytest.approx(result.step_time_s)
     parts = result.to_json()["breakdown"].values()

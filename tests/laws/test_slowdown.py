@@ -33,9 +33,7 @@ def run_ops(engine, slowdown, *rows):
     prices = {body: row[2] for body, row in zip(bodies, full, strict=True)}
     ops = tuple(
         Op(str(i), (rank,), stream, body, after, False)
-        for i, (body, (rank, stream, _, after)) in enumerate(
-            zip(bodies, full, strict=True)
-        )
+        for i, (body, (rank, stream, _, after)) in enumerate(zip(bodies, full, strict=True))
     )
     roles = tuple(Role(0, rank, 0, 1) for rank in range(3))
     return engine(build_graph(Workload(roles, ops), prices, slowdown))
@@ -165,9 +163,7 @@ def test_engines_agree_on_a_network_of_which_messages_have_all(choices, slowdown
 def test_parts_of_a_slowed_step_add_up_and_compute_stays_its_own():
     sizes = {"layers": 4, "hidden": 2048, "length": 512}
     small = plan(data=3, overlap=True, bucket="2 MB", **sizes)
-    plain, changed = (
-        simulate(small, profile=slowed_profile(small, k)) for k in (0.0, 0.5)
-    )
+    plain, changed = (simulate(small, profile=slowed_profile(small, k)) for k in (0.0, 0.5))
     assert changed.breakdown.total == pytest.approx(changed.step_time_s, rel=1e-12)
     assert plain.breakdown.compute_s == changed.breakdown.compute_s
     more = changed.breakdown.exposed_communication_s

@@ -85,9 +85,7 @@ def test_every_schedule_sends_the_same_around_attention_and_experts(schedule, ch
     job = prepare(plan)
     times = [run(job, engine).step_time for engine in ("analytical", "event")]
     assert times[1] == pytest.approx(times[0], rel=ROUNDING)
-    plain = sent(
-        spread(context=2, data=2, expert=2, layers=4, microbatches=4, experts=EXPERTS)
-    )
+    plain = sent(spread(context=2, data=2, expert=2, layers=4, microbatches=4, experts=EXPERTS))
     for row in (("all-to-all", "expert"), ("neighbour-exchange", "context")):
         assert sent(plan)[row] == plain[row]
 
@@ -109,9 +107,7 @@ def test_a_star_is_a_switch(choices, method, engine):
 def test_turning_a_ring_of_nodes_changes_nothing(turn):
     plan = spread(per_node=1, context=2, data=2, expert=4, experts=EXPERTS)
     ring = plan.replace({"cluster.network.topology": "ring"})
-    turned = ring.replace(
-        {"synchronization.ring_order": [(n + turn) % 4 for n in range(4)]}
-    )
+    turned = ring.replace({"synchronization.ring_order": [(n + turn) % 4 for n in range(4)]})
     times = [simulate(each, engine="event").step_time_s for each in (ring, turned)]
     assert times[1] == pytest.approx(times[0], rel=ROUNDING)
 
@@ -136,14 +132,7 @@ def test_a_step_is_longer_where_pieces_or_experts_are_uneven():
         run(prepare(plan), "analytical").step_time
         for plan in (
             spread(context=4, hidden=4096, length=8192, microbatches=1, per_node=4),
-            spread(
-                context=4,
-                balanced=False,
-                hidden=4096,
-                length=8192,
-                microbatches=1,
-                per_node=4,
-            ),
+            spread(context=4, balanced=False, hidden=4096, length=8192, microbatches=1, per_node=4),
         )
     )
     assert uneven > 1.05 * even

@@ -123,17 +123,12 @@ def test_three_of_six_interleaved_rounds_say_all():
 
 
 @pytest.mark.parametrize(
-    ("schedule", "rounds", "multipath"),
-    [("1f1b", 24, "split"), ("interleaved", 12, "hashed")],
+    ("schedule", "rounds", "multipath"), [("1f1b", 24, "split"), ("interleaved", 12, "hashed")]
 )
-def test_rounds_that_share_links_take_as_long_as_all_of_them(
-    schedule, rounds, multipath
-):
+def test_rounds_that_share_links_take_as_long_as_all_of_them(schedule, rounds, multipath):
     chunks = {"layers": 8, "chunks": 2} if schedule == "interleaved" else {"layers": 4}
     size, _ = SCHEDULES[schedule].rounds(4)
-    long = plan(
-        pipeline=4, data=4, schedule=schedule, microbatches=size * rounds, **chunks
-    )
+    long = plan(pipeline=4, data=4, schedule=schedule, microbatches=size * rounds, **chunks)
     long = long.replace(
         {
             "cluster.nodes": 16,

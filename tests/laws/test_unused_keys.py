@@ -29,10 +29,7 @@ JOBS = {
     "pipeline": {"model": GPT, "parallelism": {"pipeline": 2, "recompute": "full"}},
     "3d": {"model": LLAMA, "parallelism": {"pipeline": 2, "tensor": 2}},
     "context": {"model": LLAMA, "parallelism": {"context": 2, "zero": 1}},
-    "experts": {
-        "model": {**LLAMA, "experts": 4, "top_k": 2},
-        "parallelism": {"expert": 2},
-    },
+    "experts": {"model": {**LLAMA, "experts": 4, "top_k": 2}, "parallelism": {"expert": 2}},
     "fsdp": {"model": LLAMA, "training": {"library": "fsdp"}, "run": {"steps": 1e5}},
     "convolutions": {"model": {"name": "alexnet"}},
     "mlp": {"model": {"family": "mlp", "widths": [64, 64, 8]}},
@@ -222,9 +219,7 @@ def test_a_large_graph_is_tried_on_a_switch():
 
 
 def test_an_entry_of_an_array_without_effect_is_noted():
-    plan = job("tensor").replace(
-        {"parallelism.layers": [{"match": "*", "recompute": "none"}]}
-    )
+    plan = job("tensor").replace({"parallelism.layers": [{"match": "*", "recompute": "none"}]})
     assert list(unused_keys(plan)) == ["parallelism.layers[0]"]
 
 

@@ -65,9 +65,7 @@ def test_a_whole_pair_is_computed_by_every_tensor_rank():
     divided, whole = simulate(dense()), simulate(dense({"match": "fc*", "tensor": 1}))
     alone = simulate(dense(tensor=1))
     assert whole.breakdown.compute_s == alone.breakdown.compute_s
-    assert whole.breakdown.exposed_communication_s < (
-        divided.breakdown.exposed_communication_s
-    )
+    assert whole.breakdown.exposed_communication_s < (divided.breakdown.exposed_communication_s)
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])

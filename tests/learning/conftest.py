@@ -32,13 +32,9 @@ def plan_of():
 def learnt(plan_of):
     """Curve of a plan at one rate."""
 
-    def curve(
-        scheme, rate=0.5, *, problem="quadratic", batches=100, others=USUAL, **changes
-    ):
+    def curve(scheme, rate=0.5, *, problem="quadratic", batches=100, others=USUAL, **changes):
         plan = plan_of(scheme, **changes)
-        found = learn(
-            plan, problem=problem, rates=[rate], others=others, batches=batches
-        )
+        found = learn(plan, problem=problem, rates=[rate], others=others, batches=batches)
         return found.plans[0].curve
 
     return curve

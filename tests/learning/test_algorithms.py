@@ -41,9 +41,7 @@ def test_an_elastic_exchange_keeps_the_sum_of_worker_and_centre(begun):
     assert elastic.centre == pytest.approx(1 + 8 * 0.9 / 4)
 
 
-@pytest.mark.parametrize(
-    ("alpha", "worker", "centre"), [(0.0, 9.0, 1.0), (1.0, 1.0, 9.0)]
-)
+@pytest.mark.parametrize(("alpha", "worker", "centre"), [(0.0, 9.0, 1.0), (1.0, 1.0, 9.0)])
 def test_an_elastic_exchange_of_nothing_or_of_all(begun, alpha, worker, centre):
     elastic, _ = begun("elastic-averaging", Hyperparameters(elastic=4 * alpha))
     model = elastic.models[2]
@@ -57,9 +55,7 @@ def test_an_elastic_exchange_of_nothing_or_of_all(begun, alpha, worker, centre):
 def test_gossip_on_an_exponential_graph_agrees_after_log_p_steps(begun):
     changes = {"exchange": "sgp", "neighbors": "exponential", "cluster__nodes": 8}
     gossip, happenings = begun("gossip", **changes)
-    gossip.held = [
-        held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)
-    ]
+    gossip.held = [held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)]
     for event in happenings:
         gossip.happen(event)
         if gossip.updates == 3:
@@ -70,9 +66,7 @@ def test_gossip_on_an_exponential_graph_agrees_after_log_p_steps(begun):
 def test_gossip_keeps_sums_where_some_receive_more_than_others(begun):
     changes = {"exchange": "sgp", "neighbors": "wheel", "cluster__nodes": 8}
     gossip, happenings = begun("gossip", **changes)
-    gossip.held = [
-        held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)
-    ]
+    gossip.held = [held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)]
     weights = set()
     for event in happenings:
         gossip.happen(event)
@@ -120,9 +114,7 @@ def test_gossip_beside_a_step_adds_the_gradient_of_what_was_sent(begun):
         problem = model._task.problem
         problem.gradient = problem.gradients = lambda parameters, _: 1.0 * parameters
         model._optimizer = lambda gradient: gradient / 2
-    gossip.held = [
-        held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)
-    ]
+    gossip.held = [held * [*[number] * 32, 1] for number, held in enumerate(gossip.held)]
     mixed = {}
     for event in happenings:
         gossip.happen(event)
@@ -219,16 +211,12 @@ def test_the_best_rate_has_its_whole_curve_in_any_order_of_rates(plan_of):
         ("stale-synchronous", {"bound": 0}),
     ],
 )
-def test_an_extrapolated_history_equals_the_simulated_one(
-    plan_of, monkeypatch, scheme, changes
-):
+def test_an_extrapolated_history_equals_the_simulated_one(plan_of, monkeypatch, scheme, changes):
     plan = plan_of(scheme, **changes)
     fast = recorded(plan, batches=150, seed=0).history
     assert fast._skipped[1] > 30
     monkeypatch.setattr(History, "extrapolate", lambda *_: None)
     slow = recorded(plan, batches=150, seed=0).history
-    assert [each[1:] for each in fast.happenings] == [
-        each[1:] for each in slow.happenings
-    ]
+    assert [each[1:] for each in fast.happenings] == [each[1:] for each in slow.happenings]
     times = [each.time for each in slow.happenings]
     assert [each.time for each in fast.happenings] == pytest.approx(times)

@@ -20,9 +20,7 @@ def time_to_target(name, changes, *, rate, samples, batches):
         batches: that it trains on at most.
     """
     plan = Plan.load(PLANS / f"{name}.toml").replace(changes)
-    found = learn(
-        plan, problem="logistic", rates=[rate], batch=samples, batches=batches
-    )
+    found = learn(plan, problem="logistic", rates=[rate], batch=samples, batches=batches)
     reached = found.plans[0].curve.reaches(found.target)
     assert reached is not None
     return reached.time
@@ -37,10 +35,7 @@ def test_elastic_averaging_gains_the_root_of_32_nodes():
         settings["samples"] = 2 * count
         return time_to_target("easgd-facebook-128gpu", keys, **settings)
 
-    alone, together = (
-        nodes(1, rate=0.16, batches=3000),
-        nodes(32, rate=0.32, batches=600),
-    )
+    alone, together = (nodes(1, rate=0.16, batches=3000), nodes(32, rate=0.32, batches=600))
     assert alone / together == pytest.approx(32**0.5, rel=0.25)
 
 

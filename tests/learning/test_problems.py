@@ -32,7 +32,5 @@ def test_the_optimum_of_the_quadratic_is_known():
 
 
 def test_the_command_offers_all_problems():
-    (option,) = (
-        each for each in cli.commands["learn"].params if each.name == "problem"
-    )
+    (option,) = (each for each in cli.commands["learn"].params if each.name == "problem")
     assert list(option.type.choices) == list(PROBLEMS)

@@ -31,13 +31,7 @@ CONFIGS = {
     "phi3": GQA,
     "opt": SMALL | {"ffn_dim": 640, "word_embed_proj_dim": 256},
     "gpt_neox": SMALL,
-    "gpt2": {
-        "n_layer": 2,
-        "n_embd": 64,
-        "n_head": 4,
-        "n_positions": 8,
-        "vocab_size": 96,
-    },
+    "gpt2": {"n_layer": 2, "n_embd": 64, "n_head": 4, "n_positions": 8, "vocab_size": 96},
     "mixtral": GQA | {"num_local_experts": 4, "num_experts_per_tok": 2},
     "qwen3_moe": GQA | MOE | {"num_experts": 4},
     "qwen3_next": GQA
@@ -57,9 +51,7 @@ CLASSES = {"gemma3": "gemma3_text", "llama4": "llama4_text", "kimi_k2": "deepsee
 def reference(model_type, **config):
     torch = pytest.importorskip("torch")
     transformers = pytest.importorskip("transformers")
-    config = transformers.AutoConfig.for_model(
-        CLASSES.get(model_type, model_type), **config
-    )
+    config = transformers.AutoConfig.for_model(CLASSES.get(model_type, model_type), **config)
     with torch.device("meta"):
         return transformers.AutoModelForCausalLM.from_config(config)
 
@@ -92,8 +84,7 @@ def test_trainable_parameters_equal_those_of_peft(tmp_path, model_type, targets)
 
 
 @pytest.mark.parametrize(
-    ("stored", "is_double"),
-    [("nf4", False), ("nf4", True), ("fp4", False), ("int8", False)],
+    ("stored", "is_double"), [("nf4", False), ("nf4", True), ("fp4", False), ("int8", False)]
 )
 def test_quantized_weights_take_the_bytes_of_bitsandbytes(tmp_path, stored, is_double):
     functional = pytest.importorskip("bitsandbytes.functional")

@@ -58,9 +58,7 @@ def test_a_scan_grows_with_the_tokens_and_attention_with_their_square():
     def flop(tokens, place):
         model = build_from_config(json.dumps(HYBRID), {"sequence_length": tokens})
         products = ("attention", "grouped")
-        works = [
-            w for op in model.layers[place].operators for w in op.forward(Share(1))
-        ]
+        works = [w for op in model.layers[place].operators for w in op.forward(Share(1))]
         return _flop(work for work in works if work.kind in products)
 
     assert flop(4096, 1) == pytest.approx(4 * flop(1024, 1))
@@ -69,14 +67,8 @@ def test_a_scan_grows_with_the_tokens_and_attention_with_their_square():
 
 def test_operators_that_nothing_executes_say_so():
     torch = pytest.importorskip("torch")
-    from rehearsal.calibration.modules.table import (  # noqa: PLC0415 - needs torch
-        Recipe,
-        Uncovered,
-        module_of,
-    )
-    from rehearsal.calibration.modules.tensor_options import (  # noqa: PLC0415
-        TensorOptions,
-    )
+    from rehearsal.calibration.modules.table import Recipe, Uncovered, module_of  # noqa: PLC0415 - needs torch
+    from rehearsal.calibration.modules.tensor_options import TensorOptions  # noqa: PLC0415
 
     model = build_from_config(json.dumps(HYBRID), {"sequence_length": 64})
     recipe = Recipe(TensorOptions(torch.device("cpu"), torch.float32), 0.0)
@@ -90,9 +82,7 @@ def test_blocks_follow_the_pattern_of_the_file():
     names = [layer.name for layer in model.layers if layer.role == "block"]
     assert names[0] == names[1] == names[4] == "state block"
     assert len(set(map(id, model.layers[1:-1]))) == 4
-    longer = build_from_config(
-        json.dumps(HYBRID), {"sequence_length": 64, "layers": 12}
-    )
+    longer = build_from_config(json.dumps(HYBRID), {"sequence_length": 64, "layers": 12})
     assert longer.layers[7:-1] == longer.layers[1:7]
 
 
@@ -121,9 +111,7 @@ def test_keys_of_first_files_mean_what_later_names_say():
     """Files from before a class was in transformers have names of their own."""
     file = Path(__file__).with_name("transformers-counts.json")
     rows = json.loads(file.read_text("utf-8"))["models"][1::2]
-    config = next(
-        r["config"] for r in rows if r["config"]["model_type"] == "glm_moe_dsa"
-    )
+    config = next(r["config"] for r in rows if r["config"]["model_type"] == "glm_moe_dsa")
     every_other = config | {"indexer_types": None, "index_topk_freq": 2}
     assert _count(**every_other) < _count(**config)
     minimax = next(r for r in rows if r["config"]["model_type"] == "minimax_m2")
@@ -146,6 +134,4 @@ def test_compressed_attention_meets_a_window_and_keys_that_stand_for_several():
         for operator in layer.operators
         if isinstance(operator, FlashAttention)
     ]
-    assert kept == pytest.approx(
-        [*[window + 1 / 128] * 3, window + chosen / 4], rel=1e-12
-    )
+    assert kept == pytest.approx([*[window + 1 / 128] * 3, window + chosen / 4], rel=1e-12)

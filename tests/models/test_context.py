@@ -39,9 +39,7 @@ def pieces_computed(device, piece_pairs, context):
     """Area that a device with two pieces of 2 c computes, piece by piece."""
     own = (device, 2 * context - 1 - device)
     return sum(
-        1.0 if key < query else 0.5 if key == query else 0.0
-        for query in own
-        for key in piece_pairs
+        1.0 if key < query else 0.5 if key == query else 0.0 for query in own for key in piece_pairs
     )
 
 
@@ -56,18 +54,12 @@ def test_every_step_of_every_balanced_device_is_the_same_by_counting(context):
     assert (area(first), area(other)) == (2.0, 2.0)
 
 
-@given(
-    context=st.sampled_from([1, 2, 4]),
-    tensor=st.sampled_from([1, 2]),
-    causal=st.booleans(),
-)
+@given(context=st.sampled_from([1, 2, 4]), tensor=st.sampled_from([1, 2]), causal=st.booleans())
 def test_devices_need_as_many_flop_as_one(context, tensor, causal):
     attention = FlashAttention("attention", 8, 64, 16, causal, kv_heads=4)
     alone, part = Share(3), Share(3 / context, tensor, context=context)
     for direction in ("forward", "backward_input"):
-        (one,), (mine,) = (
-            getattr(attention, direction)(share) for share in (alone, part)
-        )
+        (one,), (mine,) = (getattr(attention, direction)(share) for share in (alone, part))
         assert one.flop == pytest.approx(context * tensor * mine.flop)
         executed = [w.rows * w.columns * w.inner * w.batch for w in (one, mine)]
         assert executed[0] == pytest.approx(context * tensor * executed[1])

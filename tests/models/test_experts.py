@@ -81,9 +81,7 @@ def test_all_experts_used_by_all_tokens_cost_as_much_as_one_as_wide():
     capacity=st.sampled_from([0.5, 1.0, 1.25, 2.0]),
 )
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_flop_of_a_device_do_not_change_with_expert_parallelism(
-    degree, tensor, capacity
-):
+def test_flop_of_a_device_do_not_change_with_expert_parallelism(degree, tensor, capacity):
     model = build("llama", {**DIMENSIONS, **EXPERTS, "capacity_factor": capacity})
     for operator in _operators(model, ExpertLinear):
         alone = _works(operator, Share(2, tensor))
@@ -112,15 +110,12 @@ def test_an_expert_multiplies_its_part_of_the_tokens():
 def test_the_capacity_factor_pads_rows_and_not_flop_and_drops_both():
     balanced, padded, dropping = (
         _operators(
-            build("llama", {**DIMENSIONS, **EXPERTS, "capacity_factor": factor}),
-            ExpertLinear,
+            build("llama", {**DIMENSIONS, **EXPERTS, "capacity_factor": factor}), ExpertLinear
         )[0]
         for factor in (1, 1.5, 0.5)
     )
     share = Share(samples=1)
-    (one,), (more,), (less,) = (
-        op.forward(share) for op in (balanced, padded, dropping)
-    )
+    (one,), (more,), (less,) = (op.forward(share) for op in (balanced, padded, dropping))
     assert (more.flop, more.rows) == (one.flop, 1.5 * one.rows)
     assert (less.flop, less.rows) == (0.5 * one.flop, 0.5 * one.rows)
     assert more.size > one.size > less.size
@@ -194,11 +189,7 @@ def test_a_router_is_replicated_and_experts_are_divided():
     [
         ("mixtral-8x7b", {"top_k": 9}, r"top_k: 9 exceeds the number of experts"),
         ("mixtral-8x7b", {"experts": 0}, r"experts: 0 is below 1"),
-        (
-            "mixtral-8x7b",
-            {"dense_layers": 33},
-            r"dense_layers: 33 exceeds the number of layers",
-        ),
+        ("mixtral-8x7b", {"dense_layers": 33}, r"dense_layers: 33 exceeds the number of layers"),
         ("mixtral-8x7b", {"capacity_factor": 0}, r"capacity_factor: 0.0 is not pos"),
         ("mixtral-8x7b", {"capacity_factor": "1"}, r"capacity_factor: '1' is not a n"),
         ("llama2-7b", {"top_k": 2}, r"experts: missing; a mixture of experts needs"),

@@ -72,12 +72,7 @@ def test_vgg16_multiply_adds_by_formula():
 
 def test_resnet50_multiply_adds_by_formula():
     total, inputs, before = 112**2 * 64 * 3 * 7**2, 64, 56
-    for num_blocks, width, size in (
-        (3, 64, 56),
-        (4, 128, 28),
-        (6, 256, 14),
-        (3, 512, 7),
-    ):
+    for num_blocks, width, size in ((3, 64, 56), (4, 128, 28), (6, 256, 14), (3, 512, 7)):
         for block in range(num_blocks):
             # The first 1x1 sees the size before the stride, the 3x3 makes the stride.
             first = size if block else before
@@ -153,6 +148,4 @@ def test_both_backward_directions_are_the_whole_backward():
     share = Share(samples=2)
     for layer in build("resnet18").layers:
         both = works(layer, share, "B")
-        assert len(both) == len(works(layer, share, "I")) + len(
-            works(layer, share, "W")
-        )
+        assert len(both) == len(works(layer, share, "I")) + len(works(layer, share, "W"))

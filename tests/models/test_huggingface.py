@@ -79,9 +79,7 @@ def test_a_file_and_the_catalogue_describe_the_same_network(config, published):
 def test_a_learned_position_table_fixes_the_sequence_length():
     assert build_from_config(_text("gpt2")).tokens_per_sample == 1024
     assert build_from_config(_text("opt-125m")).tokens_per_sample == 2048
-    with pytest.raises(
-        ValueError, match=r"sequence_length: is required, .* most 131072 tokens"
-    ):
+    with pytest.raises(ValueError, match=r"sequence_length: is required, .* most 131072 tokens"):
         build_from_config(_text("llama-3.1-8b"))
 
 
@@ -93,9 +91,7 @@ def test_overrides_replace_what_the_file_says():
     assert (model.num_blocks, model.tokens_per_sample) == (4, 1024)
     assert model.family == "llama with experts"
     with pytest.raises(ValueError, match=r"^heads: hidden size 4096 .* by 7"):
-        build_from_config(
-            _text("mixtral-8x7b-v0.1"), {"sequence_length": 1, "heads": 7}
-        )
+        build_from_config(_text("mixtral-8x7b-v0.1"), {"sequence_length": 1, "heads": 7})
 
 
 def test_the_class_stands_in_for_a_missing_type():
@@ -114,9 +110,7 @@ def test_a_network_is_called_by_the_last_part_of_its_name():
 def test_biases_follow_the_file():
     tokens = {"sequence_length": 16}
     plain = build_from_config(_text("llama-3.1-8b"), tokens)
-    biased = build_from_config(
-        _text("llama-3.1-8b", attention_bias=True, mlp_bias=True), tokens
-    )
+    biased = build_from_config(_text("llama-3.1-8b", attention_bias=True, mlp_bias=True), tokens)
     # q 4096, k and v 1024, output 4096; gate and up 14336, down 4096.
     a_block = 4096 + 2 * 1024 + 4096 + 2 * 14336 + 4096
     assert biased.parameters - plain.parameters == 32 * a_block
@@ -124,9 +118,7 @@ def test_biases_follow_the_file():
 
 @pytest.mark.parametrize("spelled", [4096.0, "4096", "4,096", "4\u202f096"])
 def test_whole_numbers_may_be_spelled_in_other_ways(spelled):
-    model = build_from_config(
-        _text("llama-3.1-8b", hidden_size=spelled), {"sequence_length": 16}
-    )
+    model = build_from_config(_text("llama-3.1-8b", hidden_size=spelled), {"sequence_length": 16})
     assert model.parameters == PUBLISHED["llama-3.1-8b"]
 
 
@@ -145,36 +137,16 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
     [
         ("llama-3.1-8b", {"hidden_size": ...}, "hidden_size: is missing"),
         ("llama-3.1-8b", {"hidden_size": "4k"}, 'hidden_size: "4k" is not an integer'),
-        (
-            "llama-3.1-8b",
-            {"hidden_size": 4096.5},
-            "hidden_size: 4096.5 is not an integer",
-        ),
+        ("llama-3.1-8b", {"hidden_size": 4096.5}, "hidden_size: 4096.5 is not an integer"),
         ("llama-3.1-8b", {"hidden_size": True}, "hidden_size: true is not an integer"),
         ("llama-3.1-8b", {"hidden_size": 0}, "hidden_size: 0 is below 1"),
-        (
-            "llama-3.1-8b",
-            {"num_hidden_layers": 10**9},
-            "num_hidden_layers: .* is above",
-        ),
-        (
-            "llama-3.1-8b",
-            {"attention_bias": 1},
-            "attention_bias: 1 is neither true nor",
-        ),
+        ("llama-3.1-8b", {"num_hidden_layers": 10**9}, "num_hidden_layers: .* is above"),
+        ("llama-3.1-8b", {"attention_bias": 1}, "attention_bias: 1 is neither true nor"),
         ("llama-3.1-8b", {"num_attention_heads": 7}, "heads: hidden size .* by 7 att"),
-        (
-            "mistral-7b-v0.1",
-            {"num_key_value_heads": ...},
-            "num_key_value_heads: is mis",
-        ),
+        ("mistral-7b-v0.1", {"num_key_value_heads": ...}, "num_key_value_heads: is mis"),
         ("gpt2", {"n_layer": ...}, "n_layer: is missing"),
         ("gpt2", {"n_embd": ...}, "n_embd: is missing"),
-        (
-            "mixtral-8x7b-v0.1",
-            {"num_experts_per_tok": 9},
-            "top_k: 9 exceeds the number",
-        ),
+        ("mixtral-8x7b-v0.1", {"num_experts_per_tok": 9}, "top_k: 9 exceeds the number"),
         (
             "qwen3-30b-a3b",
             {"mlp_only_layers": [0.5]},
@@ -195,9 +167,7 @@ def test_a_later_falcon_has_two_norms_and_grouped_heads():
 )
 def test_a_wrong_file_is_named_with_the_key(name, changes, message):
     with pytest.raises(ValueError, match=f"^file: mine.json: {message}"):
-        build_from_config(
-            _text(name, **changes), {"sequence_length": 16}, source="mine.json"
-        )
+        build_from_config(_text(name, **changes), {"sequence_length": 16}, source="mine.json")
 
 
 @pytest.mark.parametrize(
@@ -241,9 +211,7 @@ VALUES = st.one_of(
 def test_any_value_at_any_key_is_a_network_or_a_named_error(name, data):
     key = data.draw(st.sampled_from(sorted(json.loads(_text(name)))))
     text = _text(name, **{key: data.draw(VALUES)})
-    assert _outcome(text).startswith(
-        ("a network", "file: the file: ", "sequence_length: ")
-    )
+    assert _outcome(text).startswith(("a network", "file: the file: ", "sequence_length: "))
 
 
 def test_the_class_counts_where_the_type_has_a_name_of_its_own():
@@ -255,9 +223,7 @@ def test_the_class_counts_where_the_type_has_a_name_of_its_own():
 def test_of_a_network_that_sees_the_language_part_is_read():
     part = json.loads(_text("qwen3-8b")) | {"model_type": "qwen3_vl_text"}
     tied = part.pop("tie_word_embeddings")
-    text = json.dumps(
-        {"model_type": "qwen3_vl", "text_config": part, "tie_word_embeddings": tied}
-    )
+    text = json.dumps({"model_type": "qwen3_vl", "text_config": part, "tie_word_embeddings": tied})
     model = build_from_config(text, {"sequence_length": 512})
     assert model.parameters == PUBLISHED["qwen3-8b"]
 

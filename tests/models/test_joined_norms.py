@@ -75,9 +75,7 @@ def test_joined_kernels_are_fewer_and_move_less_but_keep_as_much(name):
 
 
 def test_in_networks_without_norms_compilers_join_biases_alone():
-    *others, compiled = (
-        moved(build("vgg16", {"kernels": each})) for each in NORM_KERNELS
-    )
+    *others, compiled = (moved(build("vgg16", {"kernels": each})) for each in NORM_KERNELS)
     assert len(set(others)) == 1
     (size, count), (joined_size, joined_count) = others[0], compiled
     pixels = {64: 2 * 224**2, 128: 2 * 112**2, 256: 3 * 56**2, 512: 3 * (28**2 + 14**2)}

@@ -56,9 +56,7 @@ def test_metrics_add_so_many_losses_forward_and_nothing_else(metrics, samples, t
     assert loss_kind(other) == "cross entropy"
 
 
-@pytest.mark.parametrize(
-    ("kernels", "element"), [("eager", 2), ("eager", 4), ("huggingface", 4)]
-)
+@pytest.mark.parametrize(("kernels", "element"), [("eager", 2), ("eager", 4), ("huggingface", 4)])
 def test_pytorch_scales_masks_and_normalises_scores_apart(kernels, element):
     """Three kernels forward, two backward, each of which reads and writes scores."""
     model = build("bert-large", {"kernels": kernels, "attention": "materialized"})

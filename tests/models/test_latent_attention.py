@@ -31,9 +31,7 @@ def test_parameters_of_deepseek_v2_lite_by_hand():
 
 
 def test_down_projections_are_replicated_and_those_up_are_divided():
-    splits = {
-        op.name: op.split for op in _attention("deepseek-v3") if isinstance(op, Linear)
-    }
+    splits = {op.name: op.split for op in _attention("deepseek-v3") if isinstance(op, Linear)}
     assert splits == {
         "down projection": Split.NONE,
         "q up": Split.COLUMN,
@@ -77,9 +75,7 @@ def test_equal_widths_are_plain_flash_attention():
     assert plain.backward_input(share) == equal.backward_input(share)
 
 
-@pytest.mark.parametrize(
-    ("name", "rank"), [("deepseek-v3", 1536), ("deepseek-v2-lite", 0)]
-)
+@pytest.mark.parametrize(("name", "rank"), [("deepseek-v3", 1536), ("deepseek-v2-lite", 0)])
 def test_what_latent_attention_keeps(name, rank):
     a = {"deepseek-v3": 128, "deepseek-v2-lite": 16}[name]
     h = {"deepseek-v3": 7168, "deepseek-v2-lite": 2048}[name]

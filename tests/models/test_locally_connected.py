@@ -9,13 +9,7 @@ from hypothesis import strategies as st
 
 from rehearsal.models.autoencoder import COATES, IMAGE
 from rehearsal.models.catalogue import build
-from rehearsal.models.operators import (
-    LocallyConnected,
-    RankGrid,
-    Sliding,
-    Window,
-    rank_grid,
-)
+from rehearsal.models.operators import LocallyConnected, RankGrid, Sliding, Window, rank_grid
 from rehearsal.models.operators.windows import bounds
 from rehearsal.models.work import Share
 
@@ -60,11 +54,7 @@ def test_weights_of_coates_and_others_are_near_the_published(name, scaled):
 
 def test_nine_layers_are_three_stacks_of_three():
     layers = build("coates-185m").layers
-    assert [layer.name.split()[0] for layer in layers] == [
-        "filters",
-        "pool",
-        "contrast",
-    ] * 3
+    assert [layer.name.split()[0] for layer in layers] == ["filters", "pool", "contrast"] * 3
     for layer, after in zip(layers[2::3], layers[3::3], strict=False):
         assert layer.output_elements == after.operators[0].inputs
 
@@ -177,8 +167,7 @@ def test_the_largest_patch_is_what_a_rank_is_priced_for(ranks):
         part = patch[0] * patch[1] / operator.places
         assert operator.held(ranks) == pytest.approx(part * operator.parameters)
         one, all_ = (
-            operator.forward(Share(samples=2, tensor=t, element=4))[0].flop
-            for t in (ranks, 1)
+            operator.forward(Share(samples=2, tensor=t, element=4))[0].flop for t in (ranks, 1)
         )
         assert one == pytest.approx(part * all_)
         read = [operator.window.reads(places) for places in patch]

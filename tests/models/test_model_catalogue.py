@@ -8,13 +8,7 @@ import pytest
 from rehearsal.models.catalogue import FAMILIES, UnknownModel, build, describe, names
 from rehearsal.models.operators import Split
 
-DIMENSIONS = {
-    "layers": 2,
-    "hidden": 64,
-    "heads": 4,
-    "sequence_length": 128,
-    "vocabulary": 1000,
-}
+DIMENSIONS = {"layers": 2, "hidden": 64, "heads": 4, "sequence_length": 128, "vocabulary": 1000}
 
 
 def test_every_name_builds_and_is_described():
@@ -64,19 +58,11 @@ def test_grouped_heads_stay_grouped_and_plain_ones_follow():
         ("llama2-70b", {"kv_heads": 7}, r"kv_heads: 64 .* not divisible by 7"),
         ("gpt2", {"layers": 0}, r"layers: 0 is below 1"),
         ("gpt2", {"layers": 2.0}, r"layers: 2\.0 is not an integer"),
-        (
-            "gpt2",
-            {"depth": 2},
-            r"depth: does not apply .*; gpt2 accepts layers, hidden",
-        ),
+        ("gpt2", {"depth": 2}, r"depth: does not apply .*; gpt2 accepts layers, hidden"),
         ("resnet50", {"layers": 2}, r"layers: .*resnet50 accepts image, thinning"),
         ("googlenet", {"image": 64}, r"image: .*googlenet has fixed dimensions"),
         ("alexnet", {"image": 32}, r"image: a kernel of size 3 .* maps of 1 x 1"),
-        (
-            "llama2-7b",
-            {"hidden": 64},
-            r"feed_forward: 11008 was chosen for hidden size 4096",
-        ),
+        ("llama2-7b", {"hidden": 64}, r"feed_forward: 11008 was chosen for hidden size 4096"),
         ("gpt", {"layers": 2}, r"hidden: missing; gpt needs layers, hidden"),
         ("llama", DIMENSIONS, r"feed_forward: missing; llama needs"),
         ("mlp", {}, r"widths: missing"),
@@ -85,11 +71,7 @@ def test_grouped_heads_stay_grouped_and_plain_ones_follow():
         ("mlp", {"widths": [784, 0]}, r"widths: 0 is below 1"),
         ("mlp", {"layers": 2}, r"layers: does not apply.*mlp accepts widths"),
         ("gpt2", {"family": "gpt"}, r"family: gpt2 is a catalogue model"),
-        (
-            "mine",
-            {"family": "rnn"},
-            r"family: 'rnn' is not one of gpt, bert, llama, mlp",
-        ),
+        ("mine", {"family": "rnn"}, r"family: 'rnn' is not one of gpt, bert, llama, mlp"),
     ],
 )
 def test_a_wrong_override_names_the_field_and_the_remedy(name, overrides, message):
@@ -98,9 +80,7 @@ def test_a_wrong_override_names_the_field_and_the_remedy(name, overrides, messag
 
 
 def test_an_unknown_name_suggests_the_nearest():
-    with pytest.raises(
-        UnknownModel, match=r"unknown model 'resnet-50'; nearest: resnet50"
-    ):
+    with pytest.raises(UnknownModel, match=r"unknown model 'resnet-50'; nearest: resnet50"):
         build("resnet-50")
     with pytest.raises(UnknownModel, match=r"known: lenet-5"):
         build("zzzzz")
@@ -148,11 +128,7 @@ def test_each_layer_hands_on_what_the_next_one_reads(name):
         assert {width} == {layer.output_elements for layer in model.layers[:-1]}
         return
     for layer, after in zip(model.layers, model.layers[1:], strict=False):
-        reader = next(
-            op
-            for op in after.operators
-            if hasattr(op, "inputs") or hasattr(op, "inner")
-        )
+        reader = next(op for op in after.operators if hasattr(op, "inputs") or hasattr(op, "inner"))
         if after is model.layers[-1] and "head" in after.name:
             continue  # A pooling comes first.
         read = getattr(reader, "inputs", None) or reader.inner
@@ -161,12 +137,7 @@ def test_each_layer_hands_on_what_the_next_one_reads(name):
 
 def test_only_the_layers_of_a_transformer_stick_to_the_ends():
     assert sorted(
-        {layer.role for layer in build("gpt2").layers},
-        key=["embedding", "block", "head"].index,
+        {layer.role for layer in build("gpt2").layers}, key=["embedding", "block", "head"].index
     ) == ["embedding", "block", "head"]
     assert {"block"} == {layer.role for layer in build("vgg16").layers}
-    assert all(
-        op.split is Split.NONE
-        for layer in build("vgg16").layers
-        for op in layer.operators
-    )
+    assert all(op.split is Split.NONE for layer in build("vgg16").layers for op in layer.operators)

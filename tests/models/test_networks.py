@@ -127,12 +127,7 @@ def test_kept_bytes_equal_torchs_but_for_statistics(name, saved):
 def test_lenet_counts_as_lecun_did():
     model = build("lenet-5")
     # C1 156, S2 12, C3 1,516, S4 32, C5 48,120, F6 10,164: "only 60,000".
-    assert [layer.parameters for layer in model.layers] == [
-        156 + 12,
-        1516 + 32,
-        48_120,
-        10_164,
-    ]
+    assert [layer.parameters for layer in model.layers] == [156 + 12, 1516 + 32, 48_120, 10_164]
     # Connections of C1, C3, C5 and F6, without those of the biases. With the biases,
     # 5,880 and 2,000 of the poolings and 840 of the output they are 340,908.
     biases = 28**2 * 6 + 10**2 * 16 + 120 + 84
@@ -192,15 +187,12 @@ def test_dlrm_reads_all_pairs_beside_the_dense_vector():
 
 def test_dlrms_own_kernel_reads_vectors_once():
     usual, own = (
-        build("dlrm-criteo-terabyte", changes)
-        for changes in ({}, {"kernels": "library"})
+        build("dlrm-criteo-terabyte", changes) for changes in ({}, {"kernels": "library"})
     )
     assert usual.forward_flop() == own.forward_flop()
     assert usual.backward_flop() == own.backward_flop()
     share, vectors, outputs = Share(samples=3, element=2), 27 * 128, 351 + 128
-    _, product, _ = next(
-        each.operators for each in own.layers if each.name == "interaction"
-    )
+    _, product, _ = next(each.operators for each in own.layers if each.name == "interaction")
     (forward,), (backward,) = product.forward(share), product.backward_input(share)
     assert forward.size == 3 * 2 * (vectors + outputs)
     assert backward.size == 3 * 2 * (2 * vectors + outputs + 128)

@@ -135,9 +135,7 @@ def test_megatron_count_is_the_papers_formula_and_a_final_norm(name, row):
         ("bert-large", 24, 1024, 335_141_888, 336_226_108),
     ],
 )
-def test_bert_counts_encoder_pooler_and_both_heads(
-    name, layers, hidden, encoder, pretraining
-):
+def test_bert_counts_encoder_pooler_and_both_heads(name, layers, hidden, encoder, pretraining):
     vocabulary, positions = 30522, 512
     embedding = (vocabulary + positions + 2) * hidden + 2 * hidden
     blocks = layers * (12 * hidden**2 + 13 * hidden)

@@ -142,7 +142,7 @@ def test_masks_do_not_grow_with_the_element_size():
             + (9216 + 4096 + 4096)
             + (64 * 55**2 + 192 * 27**2 + 256 * 13**2 + 4096),
             (9216 + 4096) + 8 * (64 * 27**2 + 192 * 13**2 + 256 * 6**2) + 4 * 1000,
-        ),
+        )
     ],
 )
 def test_alexnet_keeps_every_tensor_once(name, numbers, fixed):

@@ -66,9 +66,7 @@ def test_recomputation_keeps_the_main_path_and_no_skip_again():
 def test_the_unets_decoder_uses_up_its_skips():
     layers = build("unet-5-64").layers
     joined = [layer for layer in layers if layer.name == "concatenation"]
-    readers = [
-        after for layer, after in pairwise(layers) if layer.name == "concatenation"
-    ]
+    readers = [after for layer, after in pairwise(layers) if layer.name == "concatenation"]
     sizes = [64 * 2**level * (192 // 2**level) ** 2 for level in range(5)]
     # The deepest decoder comes first: all shallower skips are live behind it.
     live = [sum(sizes[:level]) for level in reversed(range(5))]

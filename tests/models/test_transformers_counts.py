@@ -12,9 +12,9 @@ import pytest
 
 from rehearsal.models.huggingface import build_from_config
 
-COUNTS = json.loads(
-    Path(__file__).with_name("transformers-counts.json").read_text("utf-8")
-)["models"]
+COUNTS = json.loads(Path(__file__).with_name("transformers-counts.json").read_text("utf-8"))[
+    "models"
+]
 IDS = [
     f"{row['config']['model_type']}-{'small' if index % 2 else 'default'}"
     for index, row in enumerate(COUNTS)

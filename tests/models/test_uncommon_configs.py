@@ -38,9 +38,7 @@ def test_a_decoder_reads_source_and_target():
     assert model.forward_flop() == pytest.approx(2 * tokens * (weights + scores))
     names = [layer.name for layer in model.layers[1:-1]]
     assert names == ["encoder block"] * 12 + ["decoder block"] * 12
-    assert model.notes == (
-        "each sample has 64 encoder tokens and as many decoder tokens",
-    )
+    assert model.notes == ("each sample has 64 encoder tokens and as many decoder tokens",)
 
 
 def test_both_sides_have_a_number_of_layers():
@@ -121,7 +119,7 @@ def test_a_layer_of_kimi_k3_has_the_parameters_of_its_tensors():
     }
     model = _built(config)
     assert [layer.name for layer in model.layers[1:5]] == [
-        *("state dense block", "state block", "state block", "block"),
+        *("state dense block", "state block", "state block", "block")
     ]
     assert model.layers[2].parameters == state + experts + 6 * hidden  # norms, mixing
 

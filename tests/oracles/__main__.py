@@ -43,11 +43,7 @@ def failure_text(record):
 
 def summary(records):
     broken = Counter(law for each in records for law in dict(each["violations"]))
-    bound = [
-        each["is_communication_bound"]
-        for each in records
-        if "is_communication_bound" in each
-    ]
+    bound = [each["is_communication_bound"] for each in records if "is_communication_bound" in each]
     excepted = Counter(name for each in records for name in each.get("exceptions", ()))
     failed = sum(bool(each["violations"]) for each in records)
     return (
@@ -84,9 +80,7 @@ def main(arguments=None):
                     sys.stdout.write(f"{failure_text(finished[seed])}\n")
                     sys.stdout.flush()
                 if len(records) % 100 == 0 and seed != seeds[-1]:
-                    sys.stderr.write(
-                        f"{len(records) / len(seeds):4.0%} {summary(records)}\n"
-                    )
+                    sys.stderr.write(f"{len(records) / len(seeds):4.0%} {summary(records)}\n")
         except KeyboardInterrupt:
             sys.stderr.write(f"interrupted after {summary(records)}\n")
             return 130

@@ -71,9 +71,7 @@ def _least_tokens(plan):
 
 def _transformer_size(model):
     hidden, layers, tokens = model["hidden"], model["layers"], model["sequence_length"]
-    qkv_width = (
-        hidden + 2 * hidden * model.get("kv_heads", model["heads"]) / model["heads"]
-    )
+    qkv_width = hidden + 2 * hidden * model.get("kv_heads", model["heads"]) / model["heads"]
     matrices = 3 if model["family"] == "llama" else 2
     block = hidden * (qkv_width + hidden)
     expert = matrices * hidden * model.get("expert_feed_forward", 0)
@@ -106,8 +104,7 @@ def compute_seconds(plan, settings):
             sheet = sheets[straggler.get("device", plan["cluster.device"])]
             peaks[node] = sheet[precision] / straggler.get("slowdown", 1)
     has_equal_shares = (
-        settings.synchronization.scheme in SYNCHRONOUS
-        and settings.parallelism.pipeline == 1
+        settings.synchronization.scheme in SYNCHRONOUS and settings.parallelism.pipeline == 1
     )
     total = min(peaks) * len(peaks) if has_equal_shares else sum(peaks)
     flop = model_size(plan).flop * plan["batch.global"]
@@ -125,9 +122,7 @@ class Traffic:
         self.cable = _cable_rate(plan)
         self.rates = [self.cable * count for count in _cables(plan)]
         self.sent, self.received = Counter(), Counter()
-        self.total = (
-            0.0  # can exceed the sum over nodes, if no node is bound to send it
-        )
+        self.total = 0.0  # can exceed the sum over nodes, if no node is bound to send it
         self.at_servers = 0.0  # seconds
 
     def add(self, pattern, ranks, size):
@@ -161,8 +156,7 @@ class Traffic:
 
     def seconds(self):
         busiest = (
-            max(self.sent[node], self.received[node]) / rate
-            for node, rate in enumerate(self.rates)
+            max(self.sent[node], self.received[node]) / rate for node, rate in enumerate(self.rates)
         )
         return max(*busiest, self.total / sum(self.rates), self.at_servers)
 
@@ -278,9 +272,7 @@ def _add_activations(traffic, ranks, plan, settings):
     size = tokens * plan["model.hidden"] * max(BYTES[training.precision], 2)
     layers = plan["model.layers"] / mesh.pipeline
     # Two all-reduces forward and two backward; the experts' pair can be all-to-alls.
-    calls = layers * (2 if "model.experts" in plan else 4) - (
-        "model.adapter_rank" in plan
-    )
+    calls = layers * (2 if "model.experts" in plan else 4) - ("model.adapter_rank" in plan)
     for group in _groups(ranks, lambda rank: rank._replace(tensor=0)):
         traffic.add("all-reduce", group, calls * size)
 
@@ -288,17 +280,13 @@ def _add_activations(traffic, ranks, plan, settings):
     keys_and_values = 2 * size * plan.get("model.kv_heads", heads) / heads / mesh.tensor
     # Without balancing, a causal mask lets early tokens ignore the later ones.
     if mesh.context_balanced:
-        for group in _groups(
-            ranks, lambda r: r._replace(replica=r.replica // mesh.context)
-        ):
+        for group in _groups(ranks, lambda r: r._replace(replica=r.replica // mesh.context)):
             for pattern in ("all-gather", "reduce-scatter"):
                 traffic.add(pattern, group, layers * keys_and_values * mesh.context)
 
     # Dispatch and combine, forward and backward; two of the four may be in FP8.
     calls = (
-        4
-        if training.dispatch_precision == "compute"
-        else 2 + 2 / max(BYTES[training.precision], 2)
+        4 if training.dispatch_precision == "compute" else 2 + 2 / max(BYTES[training.precision], 2)
     )
     copies = plan.get("model.top_k", 0) if mesh.expert_neighbours == 1 else 1
 
@@ -354,12 +342,8 @@ def _add_gradients(traffic, ranks, plan, settings):
     gradients = parameters * _gradient_bytes(settings)
     replicas = _groups(ranks, lambda rank: rank._replace(replica=0))
     if mesh.expert > 1 and mesh.expert_tensor != 1 and not mesh.zero:
-        for group in _groups(
-            ranks, lambda r: r._replace(replica=r.replica % mesh.expert)
-        ):
-            traffic.add(
-                "all-reduce", group, experts / mesh.expert * _gradient_bytes(settings)
-            )
+        for group in _groups(ranks, lambda r: r._replace(replica=r.replica % mesh.expert)):
+            traffic.add("all-reduce", group, experts / mesh.expert * _gradient_bytes(settings))
     if keys.dedicated_servers and keys.scheme in SYNCHRONOUS:
         return  # the servers' hosts do the sending, see `_add_servers`
     if not mesh.zero or keys.compression_between_nodes:
@@ -406,11 +390,7 @@ def _add_exchanges(traffic, ranks, plan, settings):
 
 def _add_servers(traffic, plan, settings, pushes):
     """Pushes of the whole model to parameter servers."""
-    keys, nodes, size = (
-        settings.synchronization,
-        plan["cluster.nodes"],
-        model_size(plan),
-    )
+    keys, nodes, size = (settings.synchronization, plan["cluster.nodes"], model_size(plan))
     each = min(_gradient_bytes(settings), BYTES[settings.training.precision])
     pushed = pushes * (size.dense + size.experts) * each
     servers = keys.servers or nodes

@@ -97,9 +97,7 @@ def trained(plan, steps, order=list, per_node=1):
         inputs, targets = example_batch(model, plan.batch.global_, seed=step)
         rows = []
         for pair in zip(inputs.chunk(ranks), targets.chunk(ranks), strict=True):
-            own = torch.autograd.grad(
-                loss(model)(network(pair[0]), pair[1]), parameters
-            )
+            own = torch.autograd.grad(loss(model)(network(pair[0]), pair[1]), parameters)
             rows.append(np.concatenate([each.flatten().double() for each in own]))
         of_nodes = np.reshape(rows, (ranks // per_node, per_node, -1)).mean(1)
         shards = zip(exchanges, np.split(of_nodes, per_node, 1), strict=True)

@@ -39,9 +39,7 @@ def contended_plan(seed: int) -> Plan:
     if "spines" in network:
         network["oversubscription"] = ratio
     if network["topology"] == "leaf-spine" and pick([False, False, True]):
-        network["degraded"] = [
-            {"link": ["switch 0", nodes + network["leaves"]], "factor": 0.5}
-        ]
+        network["degraded"] = [{"link": ["switch 0", nodes + network["leaves"]], "factor": 0.5}]
     network |= {
         "link": "infiniband-ndr",
         "bandwidth": pick(["25 Gbit/s", "100 Gbit/s", "400 Gbit/s"]),

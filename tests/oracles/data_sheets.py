@@ -19,15 +19,10 @@ PEAK_TFLOPS = {
 }
 
 # Superchips of NVL72 racks; only one feature of the generator draws them.
-RACK_PEAK_TFLOPS = {
-    "gb200": _peaks(80, 1250, 2500, 2500, 5000) | {"mxfp8": 5000, "nvfp4": 10000}
-}
+RACK_PEAK_TFLOPS = {"gb200": _peaks(80, 1250, 2500, 2500, 5000) | {"mxfp8": 5000, "nvfp4": 10000}}
 
 # Cores x base clock x fp32 FLOP per cycle (SSE: 8, AVX: 16).
-CPU_PEAK_TFLOPS = {
-    "xeon-x5670": _peaks(6 * 2.934 * 8e-3),
-    "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3),
-}
+CPU_PEAK_TFLOPS = {"xeon-x5670": _peaks(6 * 2.934 * 8e-3), "xeon-e5-2450l": _peaks(8 * 1.8 * 16e-3)}
 
 # Line rate of one NIC in Gbit/s, each way.
 LINE_RATE_GBITS = {

@@ -13,12 +13,7 @@ from pathlib import Path
 from random import Random
 
 from rehearsal import PlanError
-from tests.oracles.data_sheets import (
-    CONVNETS,
-    CPU_PEAK_TFLOPS,
-    LINE_RATE_GBITS,
-    PEAK_TFLOPS,
-)
+from tests.oracles.data_sheets import CONVNETS, CPU_PEAK_TFLOPS, LINE_RATE_GBITS, PEAK_TFLOPS
 from tests.oracles.product import validate
 
 SLOW_LINKS = [name for name, rate in LINE_RATE_GBITS.items() if rate <= 25]
@@ -109,10 +104,7 @@ def _split(rng, plan, axis):
     if not degrees:
         return {}
     degree = rng.choice(degrees)
-    return {
-        f"parallelism.{axis}": degree,
-        "batch.global": plan["batch.global"] // degree,
-    }
+    return {f"parallelism.{axis}": degree, "batch.global": plan["batch.global"] // degree}
 
 
 def _cluster(rng, links, shapes):
@@ -193,9 +185,7 @@ def _on_cpus(rng):
 
 
 def _model(rng, lengths):
-    family = rng.choices(["llama", "gpt", "bert", "mlp", "convnet"], [48, 34, 8, 7, 3])[
-        0
-    ]
+    family = rng.choices(["llama", "gpt", "bert", "mlp", "convnet"], [48, 34, 8, 7, 3])[0]
     if family == "convnet":
         return {"model.name": rng.choice(list(CONVNETS))}
     hidden = rng.choice([768, 1536])
@@ -292,10 +282,7 @@ def rank_order(rng, plan):
 def context(rng, plan):
     keys = _split(rng, plan, "context")
     options = _some(
-        rng,
-        "parallelism",
-        context_method=["all-gather", "ulysses"],
-        context_balanced=[False],
+        rng, "parallelism", context_method=["all-gather", "ulysses"], context_balanced=[False]
     )
     return keys and keys | options | {"model.attention": "flash"}
 
@@ -308,12 +295,7 @@ def expert_parallel(rng, plan):
     keys = {"parallelism.expert": rng.choice(degrees)}
     keys |= _some(rng, "training", 0.2, dispatch_precision=["fp8"])
     return keys | _some(
-        rng,
-        "parallelism",
-        0.2,
-        expert_tensor=[1],
-        expert_imbalance=[1.5],
-        expert_neighbours=[2],
+        rng, "parallelism", 0.2, expert_tensor=[1], expert_imbalance=[1.5], expert_neighbours=[2]
     )
 
 
@@ -329,22 +311,10 @@ def scheme(rng, plan):
         "stale-synchronous": {"bound": [1, 3], **servers},
         "backup-workers": {"backups": [1], **servers},
         "elastic-averaging": {"period": period, **servers},
-        "local-sgd": {
-            "period": period,
-            "payload": ["fp16", "int8"],
-            "by_layer": [True],
-        },
-        "diloco": {
-            "period": [4, 8],
-            "payload": ["int4"],
-            "overlap_steps": [1],
-            "fragments": [2],
-        },
+        "local-sgd": {"period": period, "payload": ["fp16", "int8"], "by_layer": [True]},
+        "diloco": {"period": [4, 8], "payload": ["int4"], "overlap_steps": [1], "fragments": [2]},
         "asynchronous-diloco": {"period": period, "quorum": [2], **servers},
-        "gossip": {
-            "exchange": ["sgp", "ad-psgd"],
-            "neighbors": ["exponential", "complete"],
-        },
+        "gossip": {"exchange": ["sgp", "ad-psgd"], "neighbors": ["exponential", "complete"]},
     }
     name = rng.choice([*options, "local-sgd", "diloco", "gossip"])
     keys = {"synchronization.scheme": name, "synchronization.workers": workers}
@@ -373,10 +343,7 @@ def parameter_server(rng, plan):
 @feature(0.15)
 def lora(rng, plan):
     keys = {"model.adapter_rank": rng.choice([8, 64])}
-    options = {
-        "adapter_matrices": ["qkv", "attention"],
-        "quantization": ["nf4", "int8"],
-    }
+    options = {"adapter_matrices": ["qkv", "attention"], "quantization": ["nf4", "int8"]}
     return keys | _some(rng, "model", **options)
 
 
@@ -418,11 +385,7 @@ def long_accumulation(rng, plan):
         "parallelism.pipeline" in plan and rng.random() < 0.2
     )
     count = plan["batch.global"] // (plan["batch.micro"] * replicas(plan))
-    return (
-        has_streams
-        and count < 8
-        and {"batch.global": plan["batch.global"] // count * 12}
-    )
+    return has_streams and count < 8 and {"batch.global": plan["batch.global"] // count * 12}
 
 
 @feature(0.25)
@@ -551,9 +514,7 @@ ALGORITHMS = {
 @feature(0.4, collectives=True)
 def algorithm(rng, plan):
     if "collective.pattern" in plan:
-        return {
-            "collective.algorithm": rng.choice(ALGORITHMS[plan["collective.pattern"]])
-        }
+        return {"collective.algorithm": rng.choice(ALGORITHMS[plan["collective.pattern"]])}
     names = ALGORITHMS["all-reduce"]
     return rng.random() < 0.3 and {"synchronization.algorithm": rng.choice(names)}
 
@@ -590,22 +551,13 @@ def topology(rng, plan):
 
 @feature(0.08, collectives=True)
 def link_override(rng, plan):
-    return _some(
-        rng,
-        "cluster.network",
-        0.6,
-        bandwidth=["5 Gbit/s", "50 Gbit/s"],
-        latency=["1 ms"],
-    )
+    return _some(rng, "cluster.network", 0.6, bandwidth=["5 Gbit/s", "50 Gbit/s"], latency=["1 ms"])
 
 
 @feature(0.04, collectives=True)
 def node_graph(rng, plan):
     names = ["pcie-single-root", "pcie-dual-root", "nvlink-pairs"]
-    return {
-        "cluster.node.topology": rng.choice(names),
-        "cluster.node.pcie": "pcie-4-x16",
-    }
+    return {"cluster.node.topology": rng.choice(names), "cluster.node.pcie": "pcie-4-x16"}
 
 
 @feature(0.1)

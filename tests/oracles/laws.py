@@ -93,12 +93,7 @@ def _laws_of(case):
     if case.result.run is None:
         return TRAINING_LAWS
     # A run simulates thousands of steps, so it is compared with one other plan only.
-    comparisons = [
-        more_micro_batches,
-        star_equals_switch,
-        zero_stage_holds_less,
-        dump_and_load,
-    ]
+    comparisons = [more_micro_batches, star_equals_switch, zero_stage_holds_less, dump_and_load]
     # Without the path of a model file, so that every checkout checks the same laws.
     keys = {key: value for key, value in case.plan.items() if key != "model.file"}
     comparisons.remove(Random(str(keys)).choice(comparisons))
@@ -280,8 +275,7 @@ def _straddles_nodes(case):
     mesh, per_node = case.settings.parallelism, case.plan["cluster.devices_per_node"]
     inner = mesh.pipeline if mesh.order == "tensor-pipeline-data" else mesh.context
     return "cluster.network.topology" in case.plan and any(
-        block % per_node and per_node % block
-        for block in (mesh.tensor, mesh.tensor * inner)
+        block % per_node and per_node % block for block in (mesh.tensor, mesh.tensor * inner)
     )
 
 
@@ -290,10 +284,7 @@ def star_equals_switch(case):
     """A star is one switch: the same time unless messages contend for a cable."""
     if "cluster.network.topology" in case.plan or case.plan["cluster.nodes"] == 1:
         return
-    if (
-        case.plan.get("cluster.nvlink_domain", 0)
-        > case.plan["cluster.devices_per_node"]
-    ):
+    if case.plan.get("cluster.nvlink_domain", 0) > case.plan["cluster.devices_per_node"]:
         return  # Exception: on a graph NVLink ends at the node, as the report notes.
     star = case.changed({"cluster.network.topology": "star"})
     if is_collective(case.plan):
@@ -332,8 +323,7 @@ def _contention_of_stages(case):
     if mesh.tensor * mesh.context % per_node:
         sharing["neighbour-exchange"] = 2
     return sum(
-        row["alone_s"] * (1 - 1 / sharing.get(row["op"], 1))
-        for row in case.json["messages"]
+        row["alone_s"] * (1 - 1 / sharing.get(row["op"], 1)) for row in case.json["messages"]
     )
 
 
@@ -377,14 +367,7 @@ def zero_stage_holds_less(case):
     other = stage - 1 if stage else 1
     keys = dict.fromkeys(
         f"parallelism.{name}"
-        for name in (
-            "prefetch",
-            "reshard",
-            "gather",
-            "reduce_each",
-            "overlap_gather",
-            "sum_whole",
-        )
+        for name in ("prefetch", "reshard", "gather", "reduce_each", "overlap_gather", "sum_whole")
     )
     if not other:
         keys["parallelism.shard"] = None

@@ -76,9 +76,7 @@ def missing(done: set[Action], num_stages: int) -> list[Action]:
             kinds = {k for k in "FBIW" if (stage, k, microbatch) in done}
             needed = "FIW" if "I" in kinds else "FB"
             lacking += [
-                Action.parse(f"{stage}{kind}{microbatch}")
-                for kind in needed
-                if kind not in kinds
+                Action.parse(f"{stage}{kind}{microbatch}") for kind in needed if kind not in kinds
             ]
     return lacking
 

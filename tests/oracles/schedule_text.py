@@ -9,6 +9,5 @@ def written(rows):
 
 def read(text):
     return tuple(
-        tuple(Action.parse(word) for word in line.split(","))
-        for line in text.splitlines()
+        tuple(Action.parse(word) for word in line.split(",")) for line in text.splitlines()
     )

@@ -12,19 +12,11 @@ import numpy as np
 from torch import nn
 
 from rehearsal.calibration.modules import Network, build, loss
-from rehearsal.calibration.torch_engine.batches import (
-    cut,
-    in_format,
-    of_all,
-    whole_batch,
-)
+from rehearsal.calibration.torch_engine.batches import cut, in_format, of_all, whole_batch
 from rehearsal.calibration.torch_engine.building import FORMATS
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer
 from rehearsal.calibration.torch_engine.processes.rank import Member
-from rehearsal.calibration.torch_engine.splits.sample_slices import (
-    num_portions,
-    samples_of,
-)
+from rehearsal.calibration.torch_engine.splits.sample_slices import num_portions, samples_of
 from rehearsal.calibration.torch_engine.task import Assignment
 from rehearsal.simulator.planning.layer_settings import layers_by_neurons, portion_rule
 from rehearsal.simulator.planning.tables.value_types import DenseScheme
@@ -46,9 +38,7 @@ def reference(task: Assignment, member: Member) -> dict[str, Any]:
     for number in range(_steps(task)):
         batch = whole_batch(task, model, number)
         optimizer.zero_grad(set_to_none=True)
-        for inputs, targets in zip(
-            *(cut(values, count) for values in batch), strict=True
-        ):
+        for inputs, targets in zip(*(cut(values, count) for values in batch), strict=True):
             given = in_format(inputs, dtype)
             outputs = network(*given) if isinstance(given, tuple) else network(given)
             (wanted(outputs, targets) / count).backward()
@@ -56,9 +46,7 @@ def reference(task: Assignment, member: Member) -> dict[str, Any]:
     return named_values(network)
 
 
-def by_portions(
-    task: Assignment, network: Network, scheme: DenseScheme
-) -> dict[str, Any]:
+def by_portions(task: Assignment, network: Network, scheme: DenseScheme) -> dict[str, Any]:
     """Parameters where dense weights change after every portion.
 
     A portion passes through the whole network, and the dense layers learn from it at
@@ -80,13 +68,9 @@ def by_portions(
     for number in range(_steps(task)):
         batch = whole_batch(task, network.model, number)
         slow.zero_grad(set_to_none=True)
-        for pair in zip(
-            *(of_all(values, replicas, micro) for values in batch), strict=True
-        ):
+        for pair in zip(*(of_all(values, replicas, micro) for values in batch), strict=True):
             for portion in range(count):
-                inputs, targets = (
-                    samples_of(values, scheme, portion) for values in pair
-                )
+                inputs, targets = (samples_of(values, scheme, portion) for values in pair)
                 fast.zero_grad(set_to_none=True)
                 wanted(network(in_format(inputs, dtype)), targets).backward()
                 fast.step()
@@ -109,9 +93,7 @@ def named_values(network: Network) -> dict[str, Any]:
 
 def values(parameter: nn.Parameter) -> np.ndarray[Any, np.dtype[np.float32]]:
     """Numbers of a parameter."""
-    numbers: np.ndarray[Any, np.dtype[np.float32]] = (
-        parameter.detach().float().cpu().numpy()
-    )
+    numbers: np.ndarray[Any, np.dtype[np.float32]] = parameter.detach().float().cpu().numpy()
     return numbers
 
 

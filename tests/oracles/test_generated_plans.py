@@ -88,9 +88,7 @@ def _imports(module):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-@pytest.mark.parametrize(
-    ("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC)]
-)
+@pytest.mark.parametrize(("start", "allowed"), [("bounds", set()), ("__main__", PUBLIC)])
 def test_the_checker_shares_no_code_with_lowering_or_pricing(start, allowed):
     ours = {"rehearsal", "simulator", "models", "topologies", "calibration", "tests"}
     modules, found = [start], set()

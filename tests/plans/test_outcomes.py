@@ -6,8 +6,7 @@ from rehearsal import Plan, simulate
 from tests.plans.outcomes import EXPECTED, file_of, outcome, plans
 
 EXPLAIN = (
-    "the report changed. If that is meant, say why in the commit, and run"
-    " `python -m tests.plans`"
+    "the report changed. If that is meant, say why in the commit, and run `python -m tests.plans`"
 )
 
 

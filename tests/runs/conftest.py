@@ -17,11 +17,7 @@ def run():
                 "batch": {"global": 256, "micro": 32},
                 "training": {"precision": "fp32", "optimizer": "sgd"},
                 "synchronization": {"scheme": scheme},
-                "cluster": {
-                    "device": "k80",
-                    "nodes": 8,
-                    "network": {"link": "infiniband-hdr"},
-                },
+                "cluster": {"device": "k80", "nodes": 8, "network": {"link": "infiniband-hdr"}},
             },
             {key.replace("__", "."): value for key, value in changes.items()},
         )

@@ -36,9 +36,7 @@ def test_throughput_is_that_of_workers_until_a_port_is_full(run):
 
 
 def test_rarer_exchanges_send_less_and_are_as_stale(run):
-    often, seldom = (
-        run("downpour", **{S + "n_push": k, S + "n_fetch": k}).run for k in (1, 4)
-    )
+    often, seldom = (run("downpour", **{S + "n_push": k, S + "n_fetch": k}).run for k in (1, 4))
     sent = [r.paces[0].sent / r.paces[0].steps for r in (often, seldom)]
     assert sent[0] == pytest.approx(4 * sent[1])
     assert often.all_staleness.mean == seldom.all_staleness.mean

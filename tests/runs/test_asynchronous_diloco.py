@@ -9,9 +9,7 @@ FOUR = {
     "cluster__nodes": 4,
     "batch__global": 128,
     "cluster__stragglers": [
-        {"nodes": [node], "slowdown": time / TIMES[0]}
-        for node, time in enumerate(TIMES)
-        if node
+        {"nodes": [node], "slowdown": time / TIMES[0]} for node, time in enumerate(TIMES) if node
     ],
     S + "period": 50,
 }

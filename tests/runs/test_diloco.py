@@ -19,8 +19,7 @@ def test_narrower_payloads_only_take_less_bandwidth(run):
 
 def test_fragments_send_the_same_bytes_and_wait_as_long(run):
     whole, parts = (
-        run("diloco", **SITES, **{S + "period": 16, S + "fragments": n}).run
-        for n in (1, 4)
+        run("diloco", **SITES, **{S + "period": 16, S + "fragments": n}).run for n in (1, 4)
     )
     sent = [r.paces[0].sent / r.paces[0].steps for r in (whole, parts)]
     assert sent[0] == pytest.approx(sent[1])
@@ -36,10 +35,7 @@ def test_means_that_are_waited_for_late_cost_nothing(run):
 
 def test_streaming_holds_two_fragments_and_not_two_models(run):
     size = 4 * run("diloco").job.model.parameters
-    extra = [
-        run("diloco", **{S + "period": 16, S + "fragments": n}).memory.buffers
-        for n in (1, 8)
-    ]
+    extra = [run("diloco", **{S + "period": 16, S + "fragments": n}).memory.buffers for n in (1, 8)]
     assert extra[0] - extra[1] == pytest.approx(2 * size * 7 / 8)
 
 
@@ -75,17 +71,14 @@ def test_the_slowest_cable_sets_the_time_of_a_mean(run):
     star = {"cluster__network__topology": "star", S + "period": 4}
     one = {"link": ["host 3", "switch 0"], "factor": 0.25}
     even, slow = (
-        run("diloco", **star, cluster__network__degraded=degraded)
-        for degraded in ([], [one])
+        run("diloco", **star, cluster__network__degraded=degraded) for degraded in ([], [one])
     )
     means = [4 * (r.step_time_s - r.run.step_time_s) for r in (even, slow)]
     assert 3 * means[0] < means[1] < 4 * means[0]  # but for latencies
 
 
 def test_fragments_divide_what_is_sent_at_once(run):
-    whole, parts = (
-        run("diloco", **{S + "period": 16, S + "fragments": n}).run for n in (1, 8)
-    )
+    whole, parts = (run("diloco", **{S + "period": 16, S + "fragments": n}).run for n in (1, 8))
     one, several = whole.exchanged, parts.exchanged
     assert sum(row.bytes for row in several) == sum(row.bytes for row in one)
     assert sum(row.count for row in several) == 8 * sum(row.count for row in one)

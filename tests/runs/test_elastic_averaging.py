@@ -12,8 +12,7 @@ def test_one_worker_has_the_closed_form(run):
     one = {"cluster__nodes": 1, "batch__global": 32, S + "dedicated_servers": True}
     one |= {S + "servers": 1, "cluster__network__bandwidth": "1 Gbit/s"}
     times = {
-        tau: tau
-        / run("elastic-averaging", **one, **{S + "period": tau}).run.steps_per_s
+        tau: tau / run("elastic-averaging", **one, **{S + "period": tau}).run.steps_per_s
         for tau in (4, 8, 16)
     }
     step = run("elastic-averaging", **one).run.step_time_s
@@ -52,8 +51,7 @@ def test_a_worker_on_a_ring_sends_as_much_however_many_there_are(run, topology):
     keys = {S + "centre": "neighbors", S + "period": 4}
     keys |= {"cluster__network__topology": topology}
     results = [
-        run("elastic-averaging", **keys, cluster__nodes=n, batch__global=32 * n)
-        for n in (6, 24)
+        run("elastic-averaging", **keys, cluster__nodes=n, batch__global=32 * n) for n in (6, 24)
     ]
     for result in results:
         for both in traffic(result):
@@ -81,10 +79,7 @@ def test_a_slow_neighbour_delays_nobody(run):
 def test_beyond_its_knee_one_server_sets_the_period(run):
     # p = tau t B / S workers fill a port; more only make the period longer.
     changes = {S + "servers": 1, S + "dedicated_servers": True, S + "period": 4}
-    changes |= {
-        "cluster__network__bandwidth": "10 Gbit/s",
-        "device_step__time": "0.1 s",
-    }
+    changes |= {"cluster__network__bandwidth": "10 Gbit/s", "device_step__time": "0.1 s"}
 
     def period(count):
         size = {"cluster__nodes": count, "batch__global": 32 * count}

@@ -61,9 +61,7 @@ def test_a_bf16_payload_is_half_of_fp32():
     assert half["each_s"] == pytest.approx(whole["each_s"] / 2, rel=0.01)
 
 
-@pytest.mark.parametrize(
-    ("scheme", "keys"), [case for case in CASES if case[0] not in WITHOUT]
-)
+@pytest.mark.parametrize(("scheme", "keys"), [case for case in CASES if case[0] not in WITHOUT])
 def test_rows_explain_the_exposed_time_and_respect_the_link(run, scheme, keys):
     result = run(scheme, **SLOW, **keys)
     rows = exchanges(result)

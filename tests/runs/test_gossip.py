@@ -53,10 +53,7 @@ def test_one_peer_a_step_gives_the_mean_after_log_p_steps():
 
 
 def test_the_time_on_a_ring_does_not_depend_on_its_length(run):
-    times = [
-        run("gossip", cluster__nodes=n, batch__global=32 * n).step_time_s
-        for n in (8, 64)
-    ]
+    times = [run("gossip", cluster__nodes=n, batch__global=32 * n).step_time_s for n in (8, 64)]
     assert times[0] == pytest.approx(times[1])
 
 
@@ -116,10 +113,7 @@ def test_only_neighbours_on_other_nodes_use_the_adapters(run):
 def test_a_far_neighbour_gets_a_send_buffer_in_two_latencies(run):
     """Over TCP 4 MiB are on their way at most: Linux's greatest send buffer."""
     graph = {S + "exchange": "sgp", S + "neighbors": "exponential"}
-    far = {
-        "cluster__network__link": "ethernet-100",
-        "cluster__network__latency": "5 ms",
-    }
+    far = {"cluster__network__link": "ethernet-100", "cluster__network__latency": "5 ms"}
     result = run("gossip", **graph, **far)
     message = 4 * result.job.model.parameters / (4 * 2**20 / 10e-3)
     exchange = result.step_time_s - result.run.step_time_s

@@ -51,8 +51,7 @@ def test_steps_that_mostly_read_memory_gain_nothing_from_threads(threads):
     keys = {"synchronization__latency": "0 s"}
     history = {"training__optimizer": "lbfgs", "training__history": 500}
     gains = [
-        threads(28, **keys, **more).run.steps_per_s
-        / threads(1, **keys, **more).run.steps_per_s
+        threads(28, **keys, **more).run.steps_per_s / threads(1, **keys, **more).run.steps_per_s
         for more in (history, {})
     ]
     assert gains[0] == pytest.approx(1, abs=0.1)

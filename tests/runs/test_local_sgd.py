@@ -33,10 +33,7 @@ def test_one_step_a_period_is_synchronous_training(run):
     # Without overlap, and with the optimizer's step before the sum.
     relaxed = run("local-sgd")
     plan = relaxed.plan.replace(
-        {
-            "synchronization.scheme": "all-reduce",
-            "synchronization.overlap": False,
-        }
+        {"synchronization.scheme": "all-reduce", "synchronization.overlap": False}
     )
     assert relaxed.step_time_s == pytest.approx(simulate(plan).step_time_s, rel=2e-3)
 
@@ -47,8 +44,7 @@ def test_means_also_cross_graphs_of_links(run, graph):
         graph = graph | {"shape": [2, 4]}
     keys = {f"cluster__network__{key}": value for key, value in graph.items()}
     means = [
-        r.step_time_s - r.run.step_time_s
-        for r in (run("local-sgd"), run("local-sgd", **keys))
+        r.step_time_s - r.run.step_time_s for r in (run("local-sgd"), run("local-sgd", **keys))
     ]
     assert means[1] == pytest.approx(means[0], rel=0.05)
 
@@ -67,9 +63,7 @@ def test_steps_before_the_local_ones_are_synchronous(run):
     )
     assert all_.run.paces == every.run.paces
     assert all_.run.updates_per_s == every.run.updates_per_s
-    assert half.step_time_s == pytest.approx(
-        (local.step_time_s + every.step_time_s) / 2
-    )
+    assert half.step_time_s == pytest.approx((local.step_time_s + every.step_time_s) / 2)
     means = [8 * r.run.updates_per_s / r.run.steps_per_s for r in (local, half)]
     assert means == pytest.approx([1 / 8, (1 + 1 / 8) / 2])
     sent = [r.run.paces[0].sent * r.step_time_s for r in (every, half)]
@@ -91,8 +85,7 @@ def test_a_mean_of_all_stands_behind_those_of_groups(run):
     keys["cluster__fabric"] = "pcie-3-x16"
     of_all = mean_time(run("local-sgd", **keys))
     of_node = [
-        mean_time(run("local-sgd", **keys, **{S + "global_period": rounds}), rounds)
-        - of_all
+        mean_time(run("local-sgd", **keys, **{S + "global_period": rounds}), rounds) - of_all
         for rounds in (2, 5)
     ]
     assert of_node[1] == pytest.approx(4 * of_node[0])
@@ -144,8 +137,7 @@ def test_bytes_of_a_step_fall_with_the_period(run):
 def test_a_constantly_slow_worker_costs_a_step_the_same_at_any_period(run):
     slow = {"cluster__stragglers": [{"nodes": [3], "slowdown": 2.0}]}
     costs = [
-        run("local-sgd", **slow, **keys).step_time_s
-        - run("local-sgd", **keys).step_time_s
+        run("local-sgd", **slow, **keys).step_time_s - run("local-sgd", **keys).step_time_s
         for keys in ({S + "period": 1}, {S + "period": 16})
     ]
     assert costs[1] == pytest.approx(costs[0], rel=1e-6)

@@ -8,11 +8,7 @@ from rehearsal.simulator.pricing.link_fits import adapter_rate
 
 S = "synchronization__"
 LAYER = {"model__name": None, "model__family": "mlp", "model__widths": [4096, 4096]}
-SERVERS = {
-    S + "servers": 4,
-    S + "dedicated_servers": True,
-    S + "server_device": "xeon-e5-2670",
-}
+SERVERS = {S + "servers": 4, S + "dedicated_servers": True, S + "server_device": "xeon-e5-2670"}
 
 
 @pytest.fixture
@@ -70,9 +66,7 @@ def test_nobody_waits_for_a_slow_machine_which_is_late_without_bound(adam):
     for slowdown in (4.0, 16.0):
         slow = adam(cluster__stragglers=[{"nodes": [3], "slowdown": slowdown}])
         lost = even.run.steps_per_s - slow.run.steps_per_s
-        assert lost == pytest.approx(
-            even.run.steps_per_s * (1 - 1 / slowdown) / 8, 0.02
-        )
+        assert lost == pytest.approx(even.run.steps_per_s * (1 - 1 / slowdown) / 8, 0.02)
         assert slow.run.waiting == 0
         late = slow.to_json()["run"]["by_worker"]["staleness_mean"]
         assert late[3] > slowdown * 7
@@ -127,11 +121,7 @@ def test_threads_of_a_machine_pay_what_those_of_hogwild_do(adam):
             "batch": {"global": 32, "micro": 2},
             "training": {"precision": "fp32", "optimizer": "sgd"},
             "synchronization": {"scheme": "hogwild"},
-            "cluster": {
-                "device": "xeon-e5-2670",
-                "devices_per_node": 2,
-                "fabric": "qpi",
-            },
+            "cluster": {"device": "xeon-e5-2670", "devices_per_node": 2, "fabric": "qpi"},
         }
     )
     assert machines.run.step_time_s == simulate(machine).step_time_s

@@ -24,8 +24,7 @@ def test_with_a_long_lead_it_is_as_fast_as_asynchronous_updates(run):
     assert bounded.computing > run("asynchronous").run.computing
     assert bounded.all_staleness.max == 8
     received, sent = (
-        sum(getattr(pace, way) for pace in bounded.paces)
-        for way in ("received", "sent")
+        sum(getattr(pace, way) for pace in bounded.paces) for way in ("received", "sent")
     )
     assert received / sent == pytest.approx(1 / 9, rel=0.05)
 
@@ -71,8 +70,7 @@ def test_one_stall_costs_others_what_is_longer_than_their_lead(timed, stall, cos
     alike = [partial(times, [])] * 8
     one = [*alike[:-1], partial(times, [1.0] * 20 + [1.0 + stall])]
     even, stalled = (
-        timed("stale-synchronous", each, **{S + "bound": 4}).run
-        for each in (alike, one)
+        timed("stale-synchronous", each, **{S + "bound": 4}).run for each in (alike, one)
     )
     pace, counted = stalled.paces[0], sum(stalled.staleness[0].values())
     waited = pace.waiting * counted / pace.steps

@@ -83,8 +83,7 @@ def test_nodes_may_have_other_devices(run):
 def test_faster_links_do_not_help_a_slow_node(run):
     links = {"cluster__network__link": "infiniband-ndr"}
     costs = [
-        run("all-reduce", **SLOW, **keys).step_time_s
-        - run("all-reduce", **keys).step_time_s
+        run("all-reduce", **SLOW, **keys).step_time_s - run("all-reduce", **keys).step_time_s
         for keys in ({}, links)
     ]
     assert costs[1] == pytest.approx(costs[0], rel=0.01)

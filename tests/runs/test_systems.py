@@ -103,9 +103,7 @@ def test_sums_without_a_centre_take_the_same_time_on_any_graph(topology, central
     }
     server = {"scheme": "parameter-server", "servers": 1}
     decentral, served = (
-        simulate(
-            Plan.from_mapping(tables, {f"synchronization.{k}": keys[k] for k in keys})
-        )
+        simulate(Plan.from_mapping(tables, {f"synchronization.{k}": keys[k] for k in keys}))
         for keys in ({}, server)
     )
     port = adapter_rate(served.cluster.network, served.job.profile)

@@ -23,9 +23,7 @@ from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.similarity_search import search_report
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.defaults import with_micro_batches
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.prediction.similarity_search.result import predict_search
@@ -136,9 +134,7 @@ def fault_of(seed):
         if "similarity_search" in tables:
             found = predict_search(SimilaritySearchPlan.from_mapping(tables))
             is_absurd = not 0 < found.batch_time_s < 3e8
-            return "absurd" * (
-                is_absurd and "is implausible" not in search_report(found)
-            )
+            return "absurd" * (is_absurd and "is implausible" not in search_report(found))
         plan = with_micro_batches(Plan.from_mapping(tables))
         plan_notes(plan, "analytical")
         result = simulate(plan, engine="analytical")

@@ -31,11 +31,7 @@ def plan(**changes):
             },
             "batch": {"global": 8, "micro": 1},
             "parallelism": {"zero": 0},
-            "cluster": {
-                "device": "h100-sxm5-80gb",
-                "devices_per_node": 4,
-                "fabric": "nvlink-4",
-            },
+            "cluster": {"device": "h100-sxm5-80gb", "devices_per_node": 4, "fabric": "nvlink-4"},
         },
         keys,
     )
@@ -82,15 +78,11 @@ def test_gradients_pass_through_frozen_matrices_and_none_are_made_for_them():
     assert after.backward_flop() == before.backward_flop() - products + 2 * narrow
 
 
-@pytest.mark.parametrize(
-    ("kernels", "passes"), [("eager", (10, 4, 6)), ("compiled", (6, 0, 0))]
-)
+@pytest.mark.parametrize(("kernels", "passes"), [("eager", (10, 4, 6)), ("compiled", (6, 0, 0))])
 def test_both_ways_are_summed_forward_and_back(kernels, passes):
     """Bytes of a number: of each output forward and back, and of each input back."""
     model = (
-        plan()
-        .replace({"model.kernels": kernels, "model.adapter_matrices": "qkv"})
-        .build_model()
+        plan().replace({"model.kernels": kernels, "model.adapter_matrices": "qkv"}).build_model()
     )
     sums = [each for each in model.layers[1].operators if "qkv adapter" in each.name]
     moved = [each for each in sums if isinstance(each, Elementwise)]
@@ -117,9 +109,7 @@ def test_zero_3_shards_and_gathers_frozen_weights_but_reduces_only_adapters(gath
     # Forward and backward, but the head stays gathered between them. DeepSpeed keeps
     # tensors as small as these adapters on every GPU.
     gathered = BASE + learns * (gather == "layer")
-    assert rows["all-gather", "shard"][0] == pytest.approx(
-        2 * (2 * gathered - (V * H + H))
-    )
+    assert rows["all-gather", "shard"][0] == pytest.approx(2 * (2 * gathered - (V * H + H)))
 
 
 def test_a_target_that_matches_nothing_is_a_note_and_none_that_does_an_error():

@@ -31,15 +31,9 @@ def test_a_name_that_is_none_is_an_attribute_error():
 
 
 def loaded_by(program: str) -> set[str]:
-    script = (
-        f"import sys\n{program}\nprint(*{{n.partition('.')[0] for n in sys.modules}})"
-    )
+    script = f"import sys\n{program}\nprint(*{{n.partition('.')[0] for n in sys.modules}})"
     done = subprocess.run(
-        [sys.executable, "-c", script],
-        capture_output=True,
-        text=True,
-        check=True,
-        cwd=ROOT,
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True, cwd=ROOT
     )
     return set(done.stdout.split())
 

@@ -9,10 +9,7 @@ from hypothesis import strategies as st
 from rehearsal.models.operators import Linear, Split
 from rehearsal.models.work import Share, Work
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.lowering.layers.decomposed import (
-    gathered_in_chunks,
-    scattered_in_chunks,
-)
+from rehearsal.simulator.lowering.layers.decomposed import gathered_in_chunks, scattered_in_chunks
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.lowering.layers.passes import layer_passes
 from rehearsal.simulator.planning.plan import Plan

@@ -54,8 +54,7 @@ def test_few_heads_wait_for_the_longest_block():
 
 def test_the_backward_of_wide_heads_has_smaller_tiles():
     ratio = {
-        width: rate(32, 8192, width, backward=True) / rate(32, 8192, width)
-        for width in (128, 192)
+        width: rate(32, 8192, width, backward=True) / rate(32, 8192, width) for width in (128, 192)
     }
     assert ratio[192] < 0.85 * ratio[128]
 

@@ -6,11 +6,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.engines.longest_path import longest_path
-from rehearsal.simulator.primitives.schedules.automatic import (
-    Times,
-    automatic,
-    longest_row,
-)
+from rehearsal.simulator.primitives.schedules.automatic import Times, automatic, longest_row
 from rehearsal.simulator.primitives.schedules.table import schedule
 from tests.oracles.schedule_checks import check
 from tests.oracles.schedules import workload

@@ -14,12 +14,7 @@ from rehearsal.simulator.analyses.search.layout import KEYS
 from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.prediction.budget import run_cost
 from rehearsal.simulator.prediction.budget.cost import sampled_run
-from rehearsal.simulator.prediction.budget.failures import (
-    Risk,
-    best_interval,
-    stretch,
-    waiting,
-)
+from rehearsal.simulator.prediction.budget.failures import Risk, best_interval, stretch, waiting
 from rehearsal.simulator.prediction.budget.sampled import sampled_time
 from rehearsal.topologies import rates
 from rehearsal.topologies.catalogue import device
@@ -48,14 +43,10 @@ def test_best_interval_is_youngs_while_pauses_are_short(pause):
     # And nothing near it is better.
     risk = Risk(job=mean_time, pause=pause)
     grid = [best * (0.5 + share / 100) for share in range(100)]
-    assert min(grid, key=lambda interval: stretch(interval, risk)) == pytest.approx(
-        best, rel=0.05
-    )
+    assert min(grid, key=lambda interval: stretch(interval, risk)) == pytest.approx(best, rel=0.05)
 
 
-@pytest.mark.parametrize(
-    ("pause", "minutes", "lost"), [(60, 19.3, 10.4), (10, 7.9, 4.2)]
-)
+@pytest.mark.parametrize(("pause", "minutes", "lost"), [(60, 19.3, 10.4), (10, 7.9, 4.2)])
 def test_time_lost_between_failures_of_llama_3(pause, minutes, lost):
     """At 3.09 h between failures: d / T + T / 2M, with Young's T."""
     risk = Risk(job=3.09 * HOUR, pause=float(pause))
@@ -69,9 +60,7 @@ def test_time_lost_between_failures_of_llama_3(pause, minutes, lost):
 def test_closed_form_is_the_mean_of_drawn_failures(factor, restart):
     risk = Risk(nodes=5 * HOUR, job=20 * HOUR, pause=60.0, restart=restart)
     interval = factor * best_interval(risk.pause, risk.mean_time)
-    assert mean_stretch(interval, risk) == pytest.approx(
-        stretch(interval, risk), rel=0.01
-    )
+    assert mean_stretch(interval, risk) == pytest.approx(stretch(interval, risk), rel=0.01)
 
 
 @pytest.mark.parametrize("spares", [0, 1, 3])
@@ -191,10 +180,7 @@ def test_spare_nodes_cost_money_and_save_time():
 
 def test_a_checkpoint_beside_training_pauses_less_and_loses_more():
     base = Plan.load(LLAMA).replace({"run.steps": 1e6, "run.node_mtbf": "1 d"})
-    paused, beside = (
-        run_cost(base, 1.0),
-        run_cost(base.replace(checkpoint_pause="1 s"), 1.0),
-    )
+    paused, beside = (run_cost(base, 1.0), run_cost(base.replace(checkpoint_pause="1 s"), 1.0))
     # Parameters in bf16, and an fp32 copy with two states of Adam.
     assert paused.checkpoint_bytes == 14 * base.build_model().parameters
     assert beside.checkpoint_steps < paused.checkpoint_steps
@@ -322,18 +308,12 @@ def test_comparing_and_searching_know_what_a_run_costs():
 def test_parts_of_a_run_add_up_to_its_change():
     base = plan(data=2).replace({"run.steps": 1e6, "run.price": 2.0})
     run = {"run.price": 3.0, "run.node_mtbf": "5 d", "run.power": "300 W"}
-    found = compare(
-        base, base.replace({**run, "parallelism.recompute": "full"}), "analytical"
-    )
+    found = compare(base, base.replace({**run, "parallelism.recompute": "full"}), "analytical")
     before, after = found.costs
     parts = [each.run for each in found.differences]
     assert len(parts) == 4
-    assert sum(part.money for part in parts) == pytest.approx(
-        after.money - before.money
-    )
-    assert sum(part.time_s for part in parts) == pytest.approx(
-        after.time_s - before.time_s
-    )
+    assert sum(part.money for part in parts) == pytest.approx(after.money - before.money)
+    assert sum(part.time_s for part in parts) == pytest.approx(after.time_s - before.time_s)
     rows = found.to_json()["differences"]
     assert sum("run.price" in row["keys"] for row in rows) == 1
 

@@ -51,9 +51,6 @@ def test_gathering_within_the_product_is_what_cudnn_brought_to_caffe(device):
     caffe, cudnn = (alexnet(how, device) for how in ("gemm", "implicit-gemm"))
     steps = [simulate(plan, engine="analytical").step_time_s for plan in (caffe, cudnn)]
     assert steps[0] / steps[1] == pytest.approx(26.5 / 19.2, rel=0.10)
-    gains = [
-        slow / fast
-        for slow, fast in zip(layer_times(caffe), layer_times(cudnn), strict=True)
-    ]
+    gains = [slow / fast for slow, fast in zip(layer_times(caffe), layer_times(cudnn), strict=True)]
     assert len(gains) == 5
     assert all(1.2 <= round(gain, 1) <= 3 for gain in gains)

@@ -109,18 +109,14 @@ def test_a_larger_message_takes_no_less(place, num_ranks, size, factor, algorith
         return
     ring = members(place, num_ranks)
     small, large = (
-        choose("all-reduce", one, ring, Allowed(algorithm)).time
-        for one in (size, factor * size)
+        choose("all-reduce", one, ring, Allowed(algorithm)).time for one in (size, factor * size)
     )
     assert small <= large * (1 + 1e-12)  # rounding
 
 
 def test_what_is_not_offered_is_not_chosen():
     ring = members("generic", 16)
-    assert (
-        choose("all-reduce", MEGABYTE, ring, Allowed(offered=("ring",))).algorithm
-        == "ring"
-    )
+    assert choose("all-reduce", MEGABYTE, ring, Allowed(offered=("ring",))).algorithm == "ring"
 
 
 def test_switches_add_where_a_protocol_says_so_or_the_plan_does():
@@ -133,9 +129,7 @@ def test_switches_add_where_a_protocol_says_so_or_the_plan_does():
 
 def test_small_and_large_messages_take_different_protocols():
     ring = members("a100", 8)
-    protocols = [
-        choose("all-reduce", s * MEGABYTE, ring, Allowed("ring")) for s in (1, 1000)
-    ]
+    protocols = [choose("all-reduce", s * MEGABYTE, ring, Allowed("ring")) for s in (1, 1000)]
     assert [choice.protocol for choice in protocols] == ["ll128", "simple"]
 
 
@@ -187,9 +181,7 @@ def test_a_window_limits_a_ring_on_a_long_link():
     fit = load_profile("aws-p3-tcp").links["ethernet-10.ring"]
     cluster = CLUSTERS["aws-p3-tcp"]
     latency = 0.5
-    long = replace(
-        cluster.network, latency=latency, moved=latency - cluster.network.latency
-    )
+    long = replace(cluster.network, latency=latency, moved=latency - cluster.network.latency)
     far = replace(cluster, network=long)
     ring = group("data", Degrees(1, 4, 1), far, load_profile("aws-p3-tcp"))
     size = 1000 * MEGABYTE
@@ -222,6 +214,4 @@ def test_nccl_broadcasts_from_rank_to_rank_in_pieces_of_its_buffers():
     waits = 127 * piece / many.bandwidth + 1023 * many.hop + many.start
     assert way.time == pytest.approx(waits + size / many.bandwidth)
     shorter = choose("broadcast", size, few, Allowed("chain")).time
-    assert way.time - shorter == pytest.approx(
-        112 * piece / many.bandwidth + 896 * many.hop
-    )
+    assert way.time - shorter == pytest.approx(112 * piece / many.bandwidth + 896 * many.hop)

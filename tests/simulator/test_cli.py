@@ -19,11 +19,7 @@ MLP = str(ROOT / "plans" / "mlp-1gpu-small.toml")
 
 def process(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "rehearsal", *arguments],
-        text=True,
-        check=False,
-        cwd=ROOT,
-        **options,
+        [sys.executable, "-m", "rehearsal", *arguments], text=True, check=False, cwd=ROOT, **options
     )
 
 
@@ -94,9 +90,7 @@ def test_options_may_come_first(simulate):
     assert "1 problem in" in err
 
 
-@pytest.mark.parametrize(
-    "path", sorted((ROOT / "tests" / "malformed").glob("*.toml"))[::8]
-)
+@pytest.mark.parametrize("path", sorted((ROOT / "tests" / "malformed").glob("*.toml"))[::8])
 def test_malformed_plans_end_with_exit_code_2_for_real(path):
     done = process(str(path), capture_output=True)
     assert (done.returncode, done.stdout) == (2, "")
@@ -179,11 +173,7 @@ def test_schemes_say_what_is_built(simulate):
     [
         (ZeroDivisionError("of ours"), 1, "internal error: ZeroDivisionError: of ours"),
         (KeyboardInterrupt(), 130, "interrupted"),
-        (
-            MissingOptional("torch", "pip install x"),
-            5,
-            "install it with: pip install x",
-        ),
+        (MissingOptional("torch", "pip install x"), 5, "install it with: pip install x"),
     ],
 )
 def test_exit_code_of_an_error(simulate, monkeypatch, error, code, answer):

@@ -34,11 +34,7 @@ print('LOADED', code, *sorted(loaded), file=sys.stderr)
 def imported_by(*arguments: str) -> tuple[int, set[str]]:
     program = PROGRAM.format(arguments=list(arguments))
     process = subprocess.run(
-        [sys.executable, "-c", program],
-        capture_output=True,
-        text=True,
-        check=False,
-        cwd=ROOT,
+        [sys.executable, "-c", program], capture_output=True, text=True, check=False, cwd=ROOT
     )
     (line,) = [x for x in process.stderr.splitlines() if x.startswith("LOADED")]
     _, code, *modules = line.split()

@@ -31,8 +31,7 @@ def test_an_example_is_complete_where_it_is_written(simulate, folder, name):
 def test_a_measured_profile_comes_along_and_prices_the_same(simulate, folder):
     simulate("init", "gpt-small-2cpu")
     here, there = (
-        predicted(Plan.load(place / "gpt-small-2cpu.toml")).to_json()
-        for place in (folder, PLANS)
+        predicted(Plan.load(place / "gpt-small-2cpu.toml")).to_json() for place in (folder, PLANS)
     )
     assert here == there
 

@@ -12,9 +12,7 @@ def test_topologies_are_listed_with_figures(simulate):
     code, out, _ = simulate("list", "topologies", "--json")
     assert code == 0
     rows = {
-        row["name"]: row
-        for row in json.loads(out)["topologies"]
-        if row["where"] == "between nodes"
+        row["name"]: row for row in json.loads(out)["topologies"] if row["where"] == "between nodes"
     }
     torus, tree, leaves = rows["torus"], rows["fat-tree"], rows["leaf-spine"]
     assert (torus["hosts"], torus["cables"], torus["bisection"]) == (16, 32, 8)

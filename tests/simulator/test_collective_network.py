@@ -14,9 +14,7 @@ from rehearsal.simulator.errors import Infeasible, PlanError
 from rehearsal.simulator.output.plot import plot_network
 from rehearsal.simulator.output.reporting.collective import collective_report
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from tests.conftest import only_links
 
 ROUNDING = 1e-9
@@ -67,9 +65,7 @@ def test_links_carry_the_bytes_on_the_wire(nodes, topology, calls):
     result = predicted(topology, nodes=nodes, calls=calls)
     hops = {"star": 2, "full": 1}[topology]
     (part,) = result.parts
-    assert result.network.link_bytes.sum() == pytest.approx(
-        hops * part.wire_bytes, rel=ROUNDING
-    )
+    assert result.network.link_bytes.sum() == pytest.approx(hops * part.wire_bytes, rel=ROUNDING)
     assert np.all(result.network.utilization(result.time_s) <= 1 + ROUNDING)
 
 
@@ -125,9 +121,7 @@ def test_cross_traffic_contends():
     flow = [{"from": 0, "to": 1, "rate": "5 Gbit/s"}]
     ring = {"algorithm": "ring", "ring_order": "rank"}
     alone = predicted("ring", **ring, calls=2)
-    shared = predicted(
-        "ring", **ring, calls=2, changes={"cluster.background": flow}.items()
-    )
+    shared = predicted("ring", **ring, calls=2, changes={"cluster.background": flow}.items())
     assert 1.7 * alone.time_s < shared.time_s < 2.2 * alone.time_s
     assert shared.network.link_bytes == pytest.approx(alone.network.link_bytes)
 

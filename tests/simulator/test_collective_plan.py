@@ -159,6 +159,4 @@ def test_a_protocol_that_does_not_serve_an_algorithm_is_a_fault():
     plan = CollectivePlan.load(PATH, [*changes, *device])
     with pytest.raises(PlanError) as error:
         predict_collective(plan)
-    assert "ring all-reduce does not support 8 ranks with protocol nvls" in str(
-        error.value
-    )
+    assert "ring all-reduce does not support 8 ranks with protocol nvls" in str(error.value)

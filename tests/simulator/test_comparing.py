@@ -32,9 +32,7 @@ def base():
 def test_parts_add_up_to_the_change(base, seed):
     random = Random(seed)
     keys = random.sample(list(CHOICES), 3)  # eight predictions at most
-    first, second = (
-        base.replace({key: random.choice(CHOICES[key]) for key in keys}) for _ in "ab"
-    )
+    first, second = (base.replace({key: random.choice(CHOICES[key]) for key in keys}) for _ in "ab")
     found = compare(first, second, "analytical")
     assert found.after.step_time_s == predict(second, engine="analytical").step_time_s
     before, after = astuple(found.before), astuple(found.after)
@@ -51,9 +49,7 @@ def test_a_gain_that_needs_two_is_shared_by_them():
     def worth(chosen):
         return (float(0 in chosen and len(chosen) > 1),)
 
-    assert [part for (part,) in shares(3, worth)] == pytest.approx(
-        [2 / 3, 1 / 6, 1 / 6]
-    )
+    assert [part for (part,) in shares(3, worth)] == pytest.approx([2 / 3, 1 / 6, 1 / 6])
 
 
 def test_sampled_orders_give_each_its_own_where_none_depends_on_another():

@@ -53,9 +53,7 @@ def test_the_critical_path_adds_up_to_the_step(name, background):
 @each_plan
 def test_what_others_take_of_a_link_is_exposed_communication(name):
     """Not the host: it has issued the message, and the device waits for the network."""
-    alone, shared = (
-        simulate(small(name, background=some)).breakdown for some in ((), (CROSS,))
-    )
+    alone, shared = (simulate(small(name, background=some)).breakdown for some in ((), (CROSS,)))
     assert shared.exposed_communication_s > 1.1 * alone.exposed_communication_s
     assert shared.compute_s == pytest.approx(alone.compute_s, rel=ROUNDING)
     assert shared.host_s <= alone.host_s * (1 + ROUNDING)
@@ -64,9 +62,7 @@ def test_what_others_take_of_a_link_is_exposed_communication(name):
 @pytest.mark.parametrize("name", ["data", "tensor", "hidden tensor"])
 def test_one_message_at_a_time_has_the_same_parts_under_both_engines(name):
     given_plan = small(name, "star", background=())
-    event, analytical = (
-        simulate(given_plan, engine=engine) for engine in ("event", "analytical")
-    )
+    event, analytical = (simulate(given_plan, engine=engine) for engine in ("event", "analytical"))
     expected = asdict(analytical.breakdown)
     margin = ROUNDING * event.step_time_s
     assert asdict(event.breakdown) == pytest.approx(expected, abs=margin)

@@ -96,11 +96,7 @@ DEVICES = [
 ]
 
 
-@given(
-    st.sampled_from(DEVICES),
-    shapes,
-    st.lists(st.integers(1, 128), min_size=1, max_size=4),
-)
+@given(st.sampled_from(DEVICES), shapes, st.lists(st.integers(1, 128), min_size=1, max_size=4))
 @settings(max_examples=60)
 def test_many_plans_are_priced_as_each_by_itself(rates, operator, samples):
     alone = [[fastest_time(w, rates) for w in works(operator, n)] for n in samples]
@@ -165,9 +161,7 @@ def test_the_workspace_by_hand():
 
 
 @pytest.mark.parametrize("algorithm", ["winograd", "fft"])
-@pytest.mark.parametrize(
-    "operator", [conv(64, 64, 1, 28), conv(64, 64, 3, 28, stride=2)]
-)
+@pytest.mark.parametrize("operator", [conv(64, 64, 1, 28), conv(64, 64, 3, 28, stride=2)])
 def test_where_a_transform_cannot_be_done_the_product_is(operator, algorithm):
     assert way(operator, algorithm).algorithm == "implicit-gemm"
 
@@ -199,9 +193,7 @@ def test_tensor_cores_without_kernels_for_images_leave_them_to_others():
     rates = rates_of("a100-sxm4-80gb", "fp16")
     images = works(conv(3, 64, 7, 224, stride=2), samples=16, element=2)[0]
     last, first = (
-        fastest(
-            images, rates._replace(has_image_kernels=not is_first), ("implicit-gemm",)
-        ).time
+        fastest(images, rates._replace(has_image_kernels=not is_first), ("implicit-gemm",)).time
         for is_first in (False, True)
     )
     assert first > 2 * last
@@ -227,9 +219,7 @@ def early(operator, samples=16):
 
 def test_cudnn_of_p100_halves_tiles_only_where_few_would_run():
     """DeepBench: 267 and 244 µs with 26 and 50 tiles of 128 x 128, 181 with 16."""
-    few, many = (
-        products(conv(1024, 256, 1, 14), n, name="p100-pcie-16gb")[0] for n in (8, 16)
-    )
+    few, many = (products(conv(1024, 256, 1, 14), n, name="p100-pcie-16gb")[0] for n in (8, 16))
     fewest, *_ = products(conv(1024, 512, 1, 7), 8, name="p100-pcie-16gb")
     assert few == many == pytest.approx(250e-6, rel=0.1)
     assert fewest < 0.75 * few
@@ -379,9 +369,7 @@ def test_a_plan_says_whether_maps_have_channels_last(
     ("kernels", "precision", "has_kernels"),
     [("eager", "fp16", True), ("compiled", "fp16", False), ("eager", "tf32", False)],
 )
-def test_xla_and_channels_first_leave_images_to_vector_units(
-    kernels, precision, has_kernels
-):
+def test_xla_and_channels_first_leave_images_to_vector_units(kernels, precision, has_kernels):
     plan = Plan.from_mapping(
         {
             "model": {"name": "alexnet", "kernels": kernels},
@@ -418,9 +406,7 @@ def test_few_images_wait_for_the_host(training, is_held_up):
 
 
 @pytest.mark.parametrize("device", ["k80", "v100-sxm2-16gb"])
-@pytest.mark.parametrize(
-    ("model", "added"), [("resnet50", 0.015), ("inception-v3-no-aux", 0.027)]
-)
+@pytest.mark.parametrize(("model", "added"), [("resnet50", 0.015), ("inception-v3-no-aux", 0.027)])
 def test_waiting_for_each_operator_adds_as_much_to_every_step(model, added, device):
     """MXNet's steps have it on top of their kernels (mxnet-batches)."""
     plan = Plan.from_mapping(
@@ -442,11 +428,7 @@ def test_a_plan_may_name_the_algorithm(name):
         {
             "model": {"name": "vgg11"},
             "batch": {"global": 32, "micro": 32},
-            "training": {
-                "precision": "fp32",
-                "optimizer": "sgd",
-                "convolution": name,
-            },
+            "training": {"precision": "fp32", "optimizer": "sgd", "convolution": name},
             "cluster": {"device": "titan-x-maxwell"},
         }
     )

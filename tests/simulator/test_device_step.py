@@ -16,11 +16,7 @@ TABLES = {
     "device_step": {"time": "200 ms"},
     "cluster": {"device": "k80"},
 }
-FOUR = {
-    "batch.global": 128,
-    "cluster.devices_per_node": 4,
-    "cluster.fabric": "pcie-3-x16",
-}
+FOUR = {"batch.global": 128, "cluster.devices_per_node": 4, "cluster.fabric": "pcie-3-x16"}
 
 
 def plan(**changes):

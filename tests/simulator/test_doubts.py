@@ -27,11 +27,7 @@ def test_mutated_plans_have_an_answer_that_can_be_or_says_why_not(first):
             {"cluster.network.bandwidth": "1 B/s"},
             "link bandwidth, link latency",
         ),
-        (
-            "alexnet-k20",
-            {"device_step.time": "1 us"},
-            "[device_step] is shorter than",
-        ),
+        ("alexnet-k20", {"device_step.time": "1 us"}, "[device_step] is shorter than"),
     ],
 )
 def test_absurd_answers(name, change, cause):

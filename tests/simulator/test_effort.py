@@ -50,17 +50,9 @@ def plan(nodes, changes):
         (8, {"model.layers": 2**19, "parallelism.zero": 3}, "model.layers"),
         (2**24, JITTER, "cluster.nodes"),
         (2**22, LOCAL, "cluster.nodes"),
-        (
-            64,
-            LOCAL | JITTER | {"synchronization.period": 2**20},
-            "synchronization.period",
-        ),
+        (64, LOCAL | JITTER | {"synchronization.period": 2**20}, "synchronization.period"),
         (2**14, RANDOM, "cluster.network.topology"),
-        (
-            8,
-            {"model.layers": 2**19, "synchronization.scheme": "parameter-server"},
-            "model.layers",
-        ),
+        (8, {"model.layers": 2**19, "synchronization.scheme": "parameter-server"}, "model.layers"),
         (
             2**16,
             {"model.layers": 2**16, "parallelism.pipeline": 2**16, "batch.global": 1},
@@ -76,11 +68,7 @@ def plan(nodes, changes):
             },
             "parallelism.balance",
         ),
-        (
-            2**14,
-            GOSSIP | {"synchronization.neighbors": "complete"},
-            "synchronization.neighbors",
-        ),
+        (2**14, GOSSIP | {"synchronization.neighbors": "complete"}, "synchronization.neighbors"),
         (
             8,
             {
@@ -230,9 +218,7 @@ def test_learning_for_one_huge_period_is_refused():
 
 def test_a_long_period_of_equal_steps_takes_its_steps_time():
     periods = {"synchronization.n_push": 2**20, "synchronization.n_fetch": 2**20}
-    run = simulate(
-        plan(8, SMALL | {"synchronization.scheme": "downpour"} | periods)
-    ).run
+    run = simulate(plan(8, SMALL | {"synchronization.scheme": "downpour"} | periods)).run
     assert run.steps_per_s == pytest.approx(8 / run.step_time_s, rel=1e-3)
 
 

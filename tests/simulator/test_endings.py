@@ -46,11 +46,7 @@ def scaling(folder, **options):
     table.write_text("old\n")
     words = ["scale", PLAN, "--over", over, "--csv", str(table)]
     program = subprocess.Popen(
-        [sys.executable, "-c", SLOW, *words],
-        stderr=subprocess.PIPE,
-        cwd=ROOT,
-        text=True,
-        **options,
+        [sys.executable, "-c", SLOW, *words], stderr=subprocess.PIPE, cwd=ROOT, text=True, **options
     )
     for _ in range(8):
         assert program.stderr.readline() == "point\n"

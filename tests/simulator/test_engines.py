@@ -24,9 +24,7 @@ def times(engine, *rows, ranks=1):
     }
     ops = tuple(
         Op(str(i), on, stream, body, after, waits)
-        for i, (body, (on, stream, _, _, after, waits)) in enumerate(
-            zip(bodies, rows, strict=True)
-        )
+        for i, (body, (on, stream, _, _, after, waits)) in enumerate(zip(bodies, rows, strict=True))
     )
     roles = tuple(Role(0, rank, 0, 1) for rank in range(ranks))
     answer = engine(build_graph(Workload(roles, ops), prices))

@@ -64,9 +64,7 @@ def test_a_degraded_cable_of_the_last_stage_is_found():
     healthy, degraded = plan_on(64), plan_on(64, degraded=[
         {"link": ["host 61", "switch 3"], "factor": 0.05}
     ])  # fmt: skip
-    assert (
-        estimate_step(degraded).step_time_s > 1.5 * estimate_step(healthy).step_time_s
-    )
+    assert estimate_step(degraded).step_time_s > 1.5 * estimate_step(healthy).step_time_s
 
 
 def test_a_partitioned_network_is_infeasible():
@@ -109,9 +107,7 @@ def test_variants_keep_the_contention_of_the_plan(monkeypatch):
     correction = variant_method(result).correction
     assert correction > 1.01
     twice = estimate_step(result.plan.replace({"cluster.nodes": 64})).step_time_s
-    assert variants_of(result).grid.cells[2][0] == format_quantity(
-        correction * twice, "s"
-    )
+    assert variants_of(result).grid.cells[2][0] == format_quantity(correction * twice, "s")
 
 
 @pytest.fixture(scope="module")

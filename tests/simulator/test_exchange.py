@@ -34,9 +34,7 @@ def busiest(groups, per_node, world):
     adapters=st.sampled_from([1, 4]),
 )
 @settings(derandomize=True, deadline=None, max_examples=40)
-def test_an_exchange_takes_as_long_as_its_busiest_link(
-    tensor, data, expert, per_node, adapters
-):
+def test_an_exchange_takes_as_long_as_its_busiest_link(tensor, data, expert, per_node, adapters):
     assume(data % expert == 0)
     assume(tensor * data % per_node == 0)
     plan = spread(
@@ -61,7 +59,5 @@ def test_an_exchange_takes_as_long_as_its_busiest_link(
     ring = exchange_group("expert", degrees, cluster, profile)
     assert ring.bandwidth == pytest.approx((expert - 1) * part / longest)
     message = Message("rows", "all-to-all", "expert", size)
-    assert pricer.message_time(message) == pytest.approx(
-        ring.start + ring.hop + longest
-    )
+    assert pricer.message_time(message) == pytest.approx(ring.start + ring.hop + longest)
     assert pricer.choice(message).algorithm == "direct"

@@ -7,11 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rehearsal.simulator.api import simulate
-from rehearsal.simulator.output.reporting.explain import (
-    contributions,
-    critical_path,
-    explain,
-)
+from rehearsal.simulator.output.reporting.explain import contributions, critical_path, explain
 from tests.laws.small_plans import networked, plan, plans
 from tests.laws.spread_plans import EXPERTS, spread, spread_plans
 
@@ -37,9 +33,7 @@ def test_contributions_add_up_to_the_step(small):
     # Sums of many kernels, in another order.
     assert total == pytest.approx(result.step_time_s, rel=1e-9)
     assert sum(part.share for part in parts) == pytest.approx(1, rel=1e-9)
-    assert [part.time for part in parts] == sorted(
-        (part.time for part in parts), reverse=True
-    )
+    assert [part.time for part in parts] == sorted((part.time for part in parts), reverse=True)
 
 
 def test_an_update_by_the_host_is_a_contribution():
@@ -99,11 +93,7 @@ def test_a_message_on_shared_links_is_explained_in_a_sentence():
 
 def test_exchanges_of_tokens_and_of_keys_name_their_formula():
     text = explain(
-        simulate(
-            spread(
-                data=2, context=2, expert=4, experts=EXPERTS, length=4096, per_node=1
-            )
-        ),
+        simulate(spread(data=2, context=2, expert=4, experts=EXPERTS, length=4096, per_node=1)),
         num_shown=99,
     )
     assert "dispatch all-to-all" in text

@@ -20,12 +20,7 @@ def plan_of(shape, batch, split, nodes, library="megatron-lm", **cluster):
             "batch": dict(zip(("global", "micro"), batch, strict=True)),
             "parallelism": dict(zip(("tensor", "pipeline"), split, strict=True)),
             "training": {"precision": "fp16", "library": library},
-            "cluster": {
-                "device": "a100",
-                "nodes": nodes,
-                "devices_per_node": 8,
-                **cluster,
-            },
+            "cluster": {"device": "a100", "nodes": nodes, "devices_per_node": 8, **cluster},
         }
     )
 
@@ -79,9 +74,7 @@ def test_what_is_computed_again_is_left_alone_if_the_plan_says_it():
         ("v100", {"link": "infiniband-edr"}, 1),
     ],
 )
-def test_a_link_alone_is_that_of_each_device_where_nodes_are_sold_so(
-    device, network, adapters
-):
+def test_a_link_alone_is_that_of_each_device_where_nodes_are_sold_so(device, network, adapters):
     shape = ((36, 4096, 32), (512, 1), (4, 1), 16)
     plan = plan_of(*shape, device=device, network=network)
     bare = plan.replace({"training.library": None})
@@ -95,9 +88,7 @@ def test_adapters_that_were_taken_are_told_and_taken_anew():
     plan = plan_of((36, 4096, 32), (512, 1), (4, 1), 16, **HDR)
     other = plan.replace({"cluster.device": "v100"})
 
-    assert any(
-        "8 infiniband-hdr NICs per node" in note for note in plan_notes(plan, "")
-    )
+    assert any("8 infiniband-hdr NICs per node" in note for note in plan_notes(plan, ""))
     assert other.cluster.network.adapters_per_node == 1
     assert "adapters_per_node" not in plan.dump()
 

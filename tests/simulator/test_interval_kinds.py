@@ -9,9 +9,7 @@ from rehearsal import Plan, simulate
 from rehearsal.simulator.output.reporting.report import text_report
 from rehearsal.simulator.output.reporting.sources import sources
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.prediction.intervals.kinds import WORDS
 from rehearsal.simulator.prediction.intervals.published import FILE, published
 from rehearsal.topologies.profile_file import load_profile, profile_names
@@ -31,11 +29,7 @@ SMALL = Plan.from_mapping(
 )
 KINDS = [
     ("dense", GPT, {}),
-    (
-        "dense",
-        GPT,
-        {"cluster.device": "h200-sxm-141gb", "cluster.fabric": "nvlink-4"},
-    ),
+    ("dense", GPT, {"cluster.device": "h200-sxm-141gb", "cluster.fabric": "nvlink-4"}),
     ("unmeasured-device", GPT, {"cluster.device": "v100-sxm2-32gb"}),
     ("unmeasured-device", GPT, {"cluster.network.link": "ethernet-100"}),
     ("unmeasured-device", GPT, {"cluster.fabric": "pcie-4-x16"}),
@@ -43,11 +37,7 @@ KINDS = [
     ("early-device", SMALL, {"cluster.device": "k80"}),
     ("measured-step", SMALL, STEP),
     ("measured-step", SMALL, {**STEP, "cluster.nodes": 2}),
-    (
-        "assumed",
-        SMALL,
-        {**STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"},
-    ),
+    ("assumed", SMALL, {**STEP, "cluster.nodes": 2, "synchronization.scheme": "gossip"}),
     ("assumed", GPT, {"cluster.network.topology": "star"}),
 ]
 
@@ -107,9 +97,7 @@ high = 0.04
         (PROFILE.format(base="a100") + OWN, "profile"),
     ],
 )
-def test_a_profile_of_ones_own_has_the_errors_of_its_base_or_says_them(
-    text, kind, tmp_path
-):
+def test_a_profile_of_ones_own_has_the_errors_of_its_base_or_says_them(text, kind, tmp_path):
     path = tmp_path / "mine.toml"
     path.write_text(text, "utf-8")
     result = simulate(GPT.replace({"cluster.profile": str(path)}), engine="analytical")
@@ -125,10 +113,7 @@ def test_a_collective_has_an_interval():
     answer = predict_collective(plan).to_json()
     low, high = answer["interval_s"]
     assert low < answer["collective_time_s"] < high
-    assert (answer["interval_kind"], answer["interval_basis"]) == (
-        "collective",
-        "measured",
-    )
+    assert (answer["interval_kind"], answer["interval_basis"]) == ("collective", "measured")
 
 
 def test_profiles_of_the_catalogue_leave_errors_to_the_published_rows():

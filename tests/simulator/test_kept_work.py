@@ -147,25 +147,17 @@ def on_a_leaf_spine(**changes):
         "model": {"name": "gpt2"},
         "batch": {"global": 256, "micro": 1},
         "synchronization": {"algorithm": "ring"},
-        "cluster": {
-            "device": "h100",
-            "nodes": 16,
-            "devices_per_node": 8,
-            "network": network,
-        },
+        "cluster": {"device": "h100", "nodes": 16, "devices_per_node": 8, "network": network},
     }
     return Plan.from_mapping(tables).replace(changes)
 
 
 @pytest.mark.parametrize(
-    "changes",
-    [{"batch.micro": 2}, {"parallelism.zero": 1}, {"cluster.device": "h200"}],
-    ids=str,
+    "changes", [{"batch.micro": 2}, {"parallelism.zero": 1}, {"cluster.device": "h200"}], ids=str
 )
 def test_variants_of_a_plan_share_its_graph_and_ring_orders(changes):
     first, second = (
-        prepare(plan).routed.builder
-        for plan in (on_a_leaf_spine(), on_a_leaf_spine(**changes))
+        prepare(plan).routed.builder for plan in (on_a_leaf_spine(), on_a_leaf_spine(**changes))
     )
     assert second.router.wiring is first.router.wiring
     assert second.rings.orders

@@ -18,10 +18,7 @@ def forward(model, device, precision):
     runs = [run for stage in job.stages for run in stage.stage.runs()]
     passes = [each.forward for stage in job.stages for each, _ in stage.passes]
     return {
-        layer.name: (
-            job.pricer.items(works, "forward").busy,
-            sum(w.flop for w in works),
-        )
+        layer.name: (job.pricer.items(works, "forward").busy, sum(w.flop for w in works))
         for works, (layer, _) in zip(passes, runs, strict=True)
     }
 

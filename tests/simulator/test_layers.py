@@ -80,10 +80,7 @@ def test_a_profile_overrides_parameters(tmp_path):
     slow = profile(tmp_path, '[parameters]\n"site.network" = 4\n')
     assert time(slow) == time({})
     assert time({**slow, "cluster.nodes": 2}) > time({"cluster.nodes": 2})
-    assert predicted(slow).job.profile.parameters == {
-        **default_values(),
-        "site.network": 4,
-    }
+    assert predicted(slow).job.profile.parameters == {**default_values(), "site.network": 4}
 
 
 @pytest.mark.parametrize("line", ['"site.netwrk" = 2', '"site.network" = 0'])
@@ -116,8 +113,7 @@ def test_xla_does_not_pad_eight_experts_to_every_shard():
     mixtral = {"model.name": "mixtral-8x7b", "training.library": "maxtext"}
     mixtral |= {"cluster.device": "tpu-v6e"}
     few, many = (
-        time({**mixtral, "cluster.devices_per_node": n, "batch.global": 4 * n})
-        for n in (8, 256)
+        time({**mixtral, "cluster.devices_per_node": n, "batch.global": 4 * n}) for n in (8, 256)
     )
     assert many < 1.1 * few
 
@@ -129,10 +125,7 @@ def test_xla_does_not_pad_eight_experts_to_every_shard():
         ("moe", {**MOE, "batch.micro": 4, "batch.global": 64}),
         ("long-context", {"model.sequence_length": 65536}),
         ("fine-tuning", {"model.adapter_rank": 16}),
-        (
-            "launch-bound",
-            {"model.name": "gpt2", "model.sequence_length": 64, "model.layers": 12},
-        ),
+        ("launch-bound", {"model.name": "gpt2", "model.sequence_length": 64, "model.layers": 12}),
         ("very-large", {"cluster.nodes": 128, "batch.global": 1024}),
         ("unmeasured-device", {"cluster.device": "mi300x"}),
     ],

@@ -109,25 +109,13 @@ def test_activations_between_devices_are_those_of_a_part_of_the_tokens():
     """
     alone, spread_out = (
         sent(
-            spread(
-                context=c,
-                tensor=2,
-                pipeline=2,
-                data=2,
-                micro=B,
-                microbatches=M,
-                layers=LAYERS,
-            )
+            spread(context=c, tensor=2, pipeline=2, data=2, micro=B, microbatches=M, layers=LAYERS)
         )
         for c in (1, 4)
     )
     size = 2 * M * ((4 * LAYERS + 2) * E * B * S * H + 3 * 4 * B * S)
     assert spread_out["all-reduce", "tensor"][0] == size
-    for row in (
-        ("all-reduce", "tensor"),
-        ("send", "pipeline"),
-        ("all-gather", "tensor"),
-    ):
+    for row in (("all-reduce", "tensor"), ("send", "pipeline"), ("all-gather", "tensor")):
         assert spread_out[row] == (alone[row][0], 4 * alone[row][1])
 
 

@@ -10,19 +10,7 @@ import pytest
 
 from rehearsal.models.work import Work
 from rehearsal.simulator.lowering.stage_work import make_share, plan_passes
-from tests.laws.spread_plans import (
-    EXPERTS,
-    HEAD,
-    KV_HEADS,
-    WIDTH,
-    E,
-    G,
-    H,
-    S,
-    V,
-    sent,
-    spread,
-)
+from tests.laws.spread_plans import EXPERTS, HEAD, KV_HEADS, WIDTH, E, G, H, S, V, sent, spread
 
 B, M, LAYERS, K = 3, 5, 4, EXPERTS["top_k"]
 NUM = EXPERTS["experts"]
@@ -52,16 +40,7 @@ def test_rows_go_to_their_experts_and_back(expert, recompute, exchanges):
 def test_the_capacity_pads_rows_and_the_imbalance_adds_to_the_fullest():
     """Padded to 5 / 4 of the rows; of the fullest rank 3 / 2 of that."""
     experts = {**EXPERTS, "capacity_factor": 1.25}
-    rows = sent(
-        spread(
-            data=2,
-            expert=2,
-            imbalance=1.5,
-            experts=experts,
-            microbatches=1,
-            layers=1,
-        )
-    )
+    rows = sent(spread(data=2, expert=2, imbalance=1.5, experts=experts, microbatches=1, layers=1))
     assert rows["all-to-all", "expert"] == (4 * 1.5 * 1.25 * E * S * K * H, 4)
 
 
@@ -160,10 +139,7 @@ def test_whole_experts_on_every_replica_are_summed_with_all_else():
     [
         ({"data": 4, "expert": 4}, B * S * K),
         ({"tensor": 2, "data": 4, "expert": 4, "sequence": True}, B * S * K),
-        (
-            {"tensor": 2, "data": 4, "expert": 4, "sequence": True, "whole": True},
-            B * S * K / 2,
-        ),
+        ({"tensor": 2, "data": 4, "expert": 4, "sequence": True, "whole": True}, B * S * K / 2),
         ({"data": 8, "expert": 8}, 0),
     ],
 )
@@ -222,8 +198,6 @@ def test_without_expert_parallelism_there_is_one_sum():
 @pytest.mark.parametrize("schedule", ["1f1b", "zb-h1"])
 def test_backward_in_two_parts_sends_the_same(schedule):
     """Messages belong to the gradients of inputs; those of weights send nothing."""
-    rows = mixture(
-        data=2, context=2, expert=2, pipeline=2, schedule=schedule, microbatches=4
-    )
+    rows = mixture(data=2, context=2, expert=2, pipeline=2, schedule=schedule, microbatches=4)
     calls = 4 * LAYERS * 4 * 2
     assert rows["all-to-all", "expert"] == (calls * E * B * (S // 2) * K * H, calls)

@@ -35,9 +35,7 @@ def test_one_device_gets_no_links():
 
 
 def test_links_are_taken_anew_for_another_device():
-    changed = plan_of().replace(
-        {"cluster.device": "v100-sxm2-32gb", "training.precision": "fp16"}
-    )
+    changed = plan_of().replace({"cluster.device": "v100-sxm2-32gb", "training.precision": "fp16"})
 
     assert changed.cluster.fabric == "nvlink-2"
     assert changed.cluster.network.link == "infiniband-edr"
@@ -91,11 +89,7 @@ def test_notes_say_what_was_taken():
         left_out_notes(
             plan_of(
                 batch={"global": 128, "micro": 1},
-                cluster={
-                    "device": "h100",
-                    "nodes": 128,
-                    "network": {"link": "roce-400"},
-                },
+                cluster={"device": "h100", "nodes": 128, "network": {"link": "roce-400"}},
             )
         )
         == []
@@ -111,13 +105,9 @@ def test_replicas_sum_as_the_library_does_unless_told(topology):
     assert plan.synchronization.algorithm == "auto"
 
 
-@pytest.mark.parametrize(
-    ("mesh", "stage"), [({}, 3), ({"pipeline": 2}, 1), ({"zero": 0}, 0)]
-)
+@pytest.mark.parametrize(("mesh", "stage"), [({}, 3), ({"pipeline": 2}, 1), ({"zero": 0}, 0)])
 def test_replicas_divide_states_that_do_not_fit_unless_told(mesh, stage):
-    plan = plan_of(
-        parallelism=mesh, cluster={"device": "h100", "nodes": 4, "devices_per_node": 8}
-    )
+    plan = plan_of(parallelism=mesh, cluster={"device": "h100", "nodes": 4, "devices_per_node": 8})
 
     result = simulate(plan, engine="analytical")
 
@@ -136,9 +126,7 @@ def test_replicas_divide_states_that_do_not_fit_unless_told(mesh, stage):
         ("llama3-70b", "ethernet-100", 32),
     ],
 )
-def test_states_are_sharded_in_each_node_where_that_fits_and_is_faster(
-    model, link, shard
-):
+def test_states_are_sharded_in_each_node_where_that_fits_and_is_faster(model, link, shard):
     network = {"link": link, "adapters_per_node": 8}
     few = {"device": "h100", "nodes": 4, "devices_per_node": 8, "network": network}
     plan = plan_of(model={"name": model}, parallelism={}, cluster=few)

@@ -107,20 +107,14 @@ def test_attention_is_fused_where_the_library_has_it_so(library, model, attentio
 def test_megatron_uses_fused_attention_where_it_runs(device, attention):
     cluster = {"device": device, "devices_per_node": 8}
     fp16 = {"precision": "fp16"}
-    plan = plan_of(
-        "megatron-lm", model={"name": "gpt2"}, cluster=cluster, training=fp16
-    )
+    plan = plan_of("megatron-lm", model={"name": "gpt2"}, cluster=cluster, training=fp16)
 
     assert plan.model.attention == attention
 
 
 @pytest.mark.parametrize(
     ("mesh", "kernels"),
-    [
-        ({}, "huggingface"),
-        ({"tensor": 2}, "fused-norm"),
-        ({"pipeline": 2}, "fused-norm"),
-    ],
+    [({}, "huggingface"), ({"tensor": 2}, "fused-norm"), ({"pipeline": 2}, "fused-norm")],
 )
 def test_deepspeed_splits_the_models_of_megatron(mesh, kernels):
     assert plan_of("deepspeed", parallelism=mesh).model.kernels == kernels
@@ -137,9 +131,7 @@ def test_interleaved_stages_of_megatron_go_on_while_they_send():
     mesh = {"pipeline": 4, "schedule": "interleaved", "virtual_stages": 2}
 
     assert plan_of("megatron-lm", parallelism=mesh).parallelism.overlap_sends
-    assert not plan_of(
-        "megatron-lm", parallelism={"pipeline": 4}
-    ).parallelism.overlap_sends
+    assert not plan_of("megatron-lm", parallelism={"pipeline": 4}).parallelism.overlap_sends
 
 
 def test_performance_recipes_hide_tensor_collectives_beside_products():
@@ -297,9 +289,7 @@ def test_sums_after_the_backward_are_waited_for():
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_the_manual_has_the_memory_and_the_time_of_each(library):
     page = (ROOT / "docs" / "libraries.md").read_text("utf-8")
-    row = re.search(
-        rf"^\| `{library}` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", page, re.MULTILINE
-    )
+    row = re.search(rf"^\| `{library}` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", page, re.MULTILINE)
 
     result = simulate(plan_of(library))
 
@@ -317,11 +307,7 @@ def test_bert_under_autocast_needs_the_memory_that_was_measured():
         {
             "model": {"name": "bert-large", "attention": "materialized"},
             "batch": {"global": 160, "micro": 20},
-            "training": {
-                "library": "hf-ddp",
-                "precision": "fp16",
-                "set_to_none": False,
-            },
+            "training": {"library": "hf-ddp", "precision": "fp16", "set_to_none": False},
             "cluster": {"device": "a100-sxm4-40gb", "devices_per_node": 8},
         }
     )

@@ -120,11 +120,7 @@ def support_row(library):
 def test_the_manual_lists_what_each_library_supports():
     page = (Path(__file__).parents[2] / "docs" / "libraries.md").read_text("utf-8")
 
-    rows = {
-        LIBRARIES[name].support.source
-        for name in LIBRARIES
-        if support_row(name) in page
-    }
+    rows = {LIBRARIES[name].support.source for name in LIBRARIES if support_row(name) in page}
 
     assert rows == {record.support.source for record in LIBRARIES.values()}
     assert support_row("hf-ddp") in page

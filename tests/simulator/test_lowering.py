@@ -156,8 +156,7 @@ def test_roles_stand_for_tensor_and_data_ranks():
 
 def test_layouts_with_the_same_schedule_share_an_outline():
     one, other = (
-        prepare(plan(tensor=tensor, pipeline=2, microbatches=4)).workload
-        for tensor in (1, 2)
+        prepare(plan(tensor=tensor, pipeline=2, microbatches=4)).workload for tensor in (1, 2)
     )
     assert one.outline is other.outline
     assert one.bodies[0].items != other.bodies[0].items

@@ -10,9 +10,7 @@ from rehearsal.topologies.kernels import KernelTable, Point
 
 SIZES = (4000.0, 64_000.0, 8_000_000.0)
 TIMES = (2e-6, 9e-6, 3e-3)
-CURVE = tuple(
-    Point((size,), 0.0, size, time) for size, time in zip(SIZES, TIMES, strict=True)
-)
+CURVE = tuple(Point((size,), 0.0, size, time) for size, time in zip(SIZES, TIMES, strict=True))
 
 
 def product(rows, columns, inner):

@@ -54,17 +54,13 @@ def test_a_block_keeps_what_the_paper_says():
 def test_selective_recomputation_keeps_thirty_four():
     # The same, table 2: without the 5 a s / h of the core attention, but while a
     # block is recomputed, that of one block.
-    one, three = (
-        in_passes(layers=layers, recompute="selective").activations for layers in (1, 3)
-    )
+    one, three = (in_passes(layers=layers, recompute="selective").activations for layers in (1, 3))
     assert three - one == 2 * S * H * 34
     assert one == in_passes(layers=1).activations
 
 
 def test_full_recomputation_keeps_inputs():
-    one, three = (
-        in_passes(layers=layers, recompute="full").activations for layers in (1, 3)
-    )
+    one, three = (in_passes(layers=layers, recompute="full").activations for layers in (1, 3))
     assert three - one == 2 * INPUT
     assert one == in_passes(layers=1).activations
 
@@ -74,10 +70,7 @@ def test_tensor_and_sequence_parallelism_divide_activations():
     t = 4
 
     def block(**choices):
-        one, two = (
-            in_passes(tensor=t, layers=layers, **choices).activations
-            for layers in (1, 2)
-        )
+        one, two = (in_passes(tensor=t, layers=layers, **choices).activations for layers in (1, 2))
         return two - one
 
     assert block() == S * H * (10 + (24 + 5 * A * S / H) / t)
@@ -95,9 +88,7 @@ def test_1f1b_holds_as_many_microbatches_as_there_are_stages(microbatches):
 
 def test_gpipe_holds_all_microbatches():
     # At the fullest moment the last one's head is done with.
-    one, eight = (
-        in_passes(schedule="gpipe", microbatches=m).activations for m in (1, 8)
-    )
+    one, eight = (in_passes(schedule="gpipe", microbatches=m).activations for m in (1, 8))
     assert one == EMBEDDING + BLOCK
     assert eight == 8 * one + 7 * HEAD
 
@@ -111,9 +102,7 @@ def test_gpipe_holds_all_microbatches():
         ("megatron", True, 2, 1),
     ],
 )
-def test_buckets_of_ddp_are_a_second_copy_of_the_gradients(
-    framework, overlap, data, copies
-):
+def test_buckets_of_ddp_are_a_second_copy_of_the_gradients(framework, overlap, data, copies):
     """Megatron-LM sums gradients where they are."""
     small = plan(data=data, overlap=overlap).replace({"training.framework": framework})
     held = memory(prepare(small))[0]
@@ -180,9 +169,7 @@ def test_every_activation_is_freed_by_the_end(small):
 @settings(derandomize=True, deadline=None, max_examples=60)
 def test_recomputation_never_needs_more_memory(small):
     held = {
-        recompute: memory(prepare(small.replace({"parallelism.recompute": recompute})))[
-            0
-        ].total
+        recompute: memory(prepare(small.replace({"parallelism.recompute": recompute})))[0].total
         for recompute in ("none", "selective", "full")
     }
     assert held["selective"] <= held["none"]
@@ -235,6 +222,4 @@ def test_stages_of_deepspeed_keep_what_they_have_sent():
     choices = {"layers": 4, "pipeline": 2, "microbatches": 4} | long
     copying = plan(**choices).replace({"training.gradient_copies": True})
     before, after = (memory(arrange(each))[0] for each in (plan(**choices), copying))
-    assert after.activations - before.activations == pytest.approx(
-        2 * INPUT * 8 * 512 / S
-    )
+    assert after.activations - before.activations == pytest.approx(2 * INPUT * 8 * 512 / S)

@@ -27,11 +27,7 @@ def needs(given_plan, role, copies=1):
     layer = next(layer for layer in layers if layer.role == role)
     mesh = given_plan.parallelism
     return layer_needs(
-        layer,
-        make_share(given_plan),
-        "none",
-        loss_copies=copies,
-        method=mesh.context_method,
+        layer, make_share(given_plan), "none", loss_copies=copies, method=mesh.context_method
     )
 
 
@@ -49,8 +45,7 @@ def test_a_head_has_two_gradients_a_fresh_one_and_copies_of_the_logits():
 
 
 @pytest.mark.parametrize(
-    ("kernels", "implied"),
-    [("library", 1), ("engine", 1), ("compiled", 3), ("eager", 3)],
+    ("kernels", "implied"), [("library", 1), ("engine", 1), ("compiled", 3), ("eager", 3)]
 )
 def test_stated_copies_of_the_logits_include_those_of_the_kernels(kernels, implied):
     small = spread(model={"kernels": kernels})
@@ -69,8 +64,7 @@ def test_logits_made_in_chunks_are_there_one_chunk_at_a_time():
 
 def test_blocks_of_transformer_engine_may_have_the_loss_of_megatron():
     own, library = (
-        spread(model={"kernels": "engine", **loss})
-        for loss in ({}, {"fused_loss": False})
+        spread(model={"kernels": "engine", **loss}) for loss in ({}, {"fused_loss": False})
     )
     assert needs(library, "head").saved - needs(own, "head").saved == (4 - 2) * S * V
     assert needs(library, "block") == needs(own, "block")
@@ -101,9 +95,7 @@ def test_attention_has_the_keys_of_others(method, copies):
     small = spread(context=c, method=method, length=length, model=FLASH)
     own = E * length / c * 4 * H
     others = 2 * copies * E * length / c * 2 * KV_HEADS * HEAD
-    assert needs(small, "block").gradients == max(
-        own + others, E * length / c * (H + 2 * WIDTH)
-    )
+    assert needs(small, "block").gradients == max(own + others, E * length / c * (H + 2 * WIDTH))
 
 
 def test_experts_have_rows_on_both_sides_of_an_exchange():

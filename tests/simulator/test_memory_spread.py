@@ -10,17 +10,7 @@ from rehearsal.simulator.lowering.layers.saved_activations import (
 from rehearsal.simulator.lowering.stage_work import make_share
 from rehearsal.simulator.prediction.memory.stretches import plan_needs
 from rehearsal.simulator.prediction.step.job import arrange
-from tests.laws.spread_plans import (
-    EXPERTS,
-    HEAD,
-    KV_HEADS,
-    WIDTH,
-    E,
-    H,
-    S,
-    V,
-    spread,
-)
+from tests.laws.spread_plans import EXPERTS, HEAD, KV_HEADS, WIDTH, E, H, S, V, spread
 
 NUM, K = EXPERTS["experts"], EXPERTS["top_k"]
 
@@ -63,8 +53,7 @@ def test_activations_are_those_of_a_part_of_the_tokens(context, recompute, exper
 def test_the_fullest_device_keeps_what_its_rows_need():
     """Of every row beyond the mean: h in, 2 f of gate and up, f in again; e bytes."""
     even, uneven = (
-        spread(data=2, expert=2, imbalance=load, experts=EXPERTS, micro=3)
-        for load in (1.0, 1.5)
+        spread(data=2, expert=2, imbalance=load, experts=EXPERTS, micro=3) for load in (1.0, 1.5)
     )
     more = 0.5 * E * 3 * S * K * (H + 3 * WIDTH)
     assert (
@@ -79,9 +68,7 @@ def test_the_fullest_device_keeps_what_its_rows_need():
 
 def test_rows_gathered_by_tensor_ranks_are_kept_whole():
     """t = 2: of a row h whole, and half of 3 f; half of the tokens' other parts."""
-    plan, whole = (
-        spread(tensor=t, experts=EXPERTS, sequence=t > 1, micro=3) for t in (2, 1)
-    )
+    plan, whole = (spread(tensor=t, experts=EXPERTS, sequence=t > 1, micro=3) for t in (2, 1))
     rows = E * 3 * S * K
     inputs = rows * H
     rest = kept(whole, saved_activation_bytes, "none") - inputs

@@ -5,14 +5,7 @@ import pytest
 from rehearsal.simulator.prediction.results.metrics import Breakdown, breakdown, ledger
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
 from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import (
-    Body,
-    Message,
-    Op,
-    Repeat,
-    Role,
-    Workload,
-)
+from rehearsal.simulator.primitives.workload import Body, Message, Op, Repeat, Role, Workload
 
 BODY = Body("body", "message", ())
 ONE = (Role(0, 0, 0, 1),)
@@ -49,10 +42,7 @@ def test_a_device_that_waits_for_its_host():
 def test_idle_time_under_a_message_is_exposed_and_the_rest_a_bubble():
     # Idle from 2 to 8, a message from 1 to 5: 3 exposed, 3 bubble.
     answer = parts(
-        9.0,
-        span("compute", 0.0, 2.0),
-        span("data", 1.0, 5.0),
-        span("compute", 8.0, 9.0),
+        9.0, span("compute", 0.0, 2.0), span("data", 1.0, 5.0), span("compute", 8.0, 9.0)
     )
     assert answer == Breakdown(3.0, 3.0, 3.0, 0, 0, 0)
 
@@ -81,9 +71,7 @@ def test_waiting_at_the_end_is_synchronization_but_for_own_messages():
 
 def test_parts_are_averaged_over_real_devices():
     roles = (Role(0, 0, 0, 3), Role(0, 1, 0, 1))
-    answer = parts(
-        4.0, span("compute", 0.0, 4.0), span("compute", 0.0, 2.0, rank=1), roles=roles
-    )
+    answer = parts(4.0, span("compute", 0.0, 4.0), span("compute", 0.0, 2.0, rank=1), roles=roles)
     assert answer == Breakdown((3 * 4.0 + 2.0) / 4, 0, 0, 2.0 / 4, 0, 0)
     assert answer.total == pytest.approx(4.0)
 
@@ -95,9 +83,7 @@ def test_a_ledger_counts_each_group_once():
     sums = Repeat((sum_, Repeat((sum_,), 2)), 3)
     body = Body("body", "forward", (sums, gradients, send))
     ops = tuple(Op("op", (0,), "compute", body, (), host_waits=False) for _ in range(5))
-    rows = ledger(
-        Workload((Role(0, 0, 0, 8),), ops), Degrees(tensor=4, data=2, pipeline=1)
-    )
+    rows = ledger(Workload((Role(0, 0, 0, 8),), ops), Degrees(tensor=4, data=2, pipeline=1))
     # 8 devices: 2 groups of 4 tensor ranks, 4 groups of 2 replicas, 8 senders.
     assert {(row.op, row.axis): (row.bytes, row.count) for row in rows} == {
         ("all-reduce", "tensor"): (5 * 9 * 2 * 8.0, 5 * 9 * 2),

@@ -22,11 +22,7 @@ LLAMA_8B = {
     "intermediate_size": 14336,
     "vocab_size": 128256,
 }
-NF4 = {
-    "quant_method": "bitsandbytes",
-    "load_in_4bit": True,
-    "bnb_4bit_quant_type": "nf4",
-}
+NF4 = {"quant_method": "bitsandbytes", "load_in_4bit": True, "bnb_4bit_quant_type": "nf4"}
 REFUSALS = {"gated": (403, "GatedRepo"), "missing": (404, "RepoNotFound")}
 REFUSALS["adapter"] = (404, "EntryNotFound")
 

@@ -5,9 +5,7 @@ import pytest
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from tests.laws.small_plans import table
 
 CHOICES = [  # read in the sources that `mpi.py` names

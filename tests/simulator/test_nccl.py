@@ -12,9 +12,7 @@ import numpy as np
 import pytest
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.simulator.pricing.nccl.model import estimates
 from rehearsal.simulator.pricing.nccl.search import Place, communicator
 from rehearsal.topologies.units import parse_quantity
@@ -88,8 +86,7 @@ def test_switches_add_from_as_many_gpus_on_as_measured(node, fewest):
 
 
 @pytest.mark.parametrize(
-    ("rate", "algorithm"),
-    [("10 Gbit/s", "double-binary-tree"), ("40 Gbit/s", "ring")],
+    ("rate", "algorithm"), [("10 Gbit/s", "double-binary-tree"), ("40 Gbit/s", "ring")]
 )
 def test_two_nodes_without_nvlink_take_a_tree_over_narrow_links(rate, algorithm):
     """NCCL 2.8.3's own search and model, run on descriptions of four V100 a node."""

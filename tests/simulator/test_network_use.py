@@ -10,11 +10,7 @@ from hypothesis import strategies as st
 from rehearsal.simulator.api import simulate
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.output.reporting.report import text_report
-from rehearsal.simulator.prediction.results.links import (
-    busiest,
-    link_bytes,
-    utilization,
-)
+from rehearsal.simulator.prediction.results.links import busiest, link_bytes, utilization
 from rehearsal.simulator.primitives.workload import Message
 from tests.laws.small_plans import meshes, networked
 

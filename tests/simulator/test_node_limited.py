@@ -11,10 +11,7 @@ from hypothesis import strategies as st
 
 from rehearsal.models.work import ExpertShare, Share
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.layers.experts import (
-    exchange_backward,
-    exchange_forward,
-)
+from rehearsal.simulator.lowering.layers.experts import exchange_backward, exchange_forward
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.of_step import run
 from rehearsal.simulator.prediction.step.job import prepare
@@ -34,12 +31,8 @@ def limited(neighbours, nodes=None, **choices):
     return plain.model_copy(update={"parallelism": mesh})
 
 
-@pytest.mark.parametrize(
-    ("neighbours", "nodes", "copies"), [(2, None, 2), (4, None, 2), (2, 1, 1)]
-)
-def test_a_token_crosses_nodes_once_for_each_and_goes_on_by_rows(
-    neighbours, nodes, copies
-):
+@pytest.mark.parametrize(("neighbours", "nodes", "copies"), [(2, None, 2), (4, None, 2), (2, 1, 1)])
+def test_a_token_crosses_nodes_once_for_each_and_goes_on_by_rows(neighbours, nodes, copies):
     """A block exchanges four times: dispatch and combine, forward and backward.
 
     Across nodes each of 8 / g groups of ranks at one place sends N copies of e b s h
@@ -68,10 +61,7 @@ def test_what_comes_back_takes_the_same_way_back_in_the_format_of_compute():
         next(op for op in model.layers[1].operators if op.name == name)
         for name in ("dispatch", "combine")
     )
-    share = Share(
-        1,
-        experts=ExpertShare(8, neighbours=2, nodes=1, dispatched=1 + 4 / 128),
-    )
+    share = Share(1, experts=ExpertShare(8, neighbours=2, nodes=1, dispatched=1 + 4 / 128))
     tokens = 2 * S * H
     there = [("expert-across", tokens), ("expert-inside", K * tokens)]
     narrow = [(axis, size * (1 + 4 / 128) / 2) for axis, size in there]

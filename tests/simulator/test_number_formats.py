@@ -91,9 +91,7 @@ def test_a_large_product_runs_at_the_rate_of_fp8():
 def test_bf16_gemms_are_as_fast_as_fp16(device):
     product = Linear("up", rows=65536, inner=16384, columns=65536)
     (work,) = product.forward(Share(samples=1))
-    fp16, bf16 = (
-        prepare(plan(device=device, precision=name)).pricer for name in ("fp16", "bf16")
-    )
+    fp16, bf16 = (prepare(plan(device=device, precision=name)).pricer for name in ("fp16", "bf16"))
     assert bf16.kernel_time(work) == fp16.kernel_time(work)
 
 

@@ -5,11 +5,7 @@ import pytest
 from rehearsal.models.tensors import tensors
 from rehearsal.models.work import Work
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.lowering.formats import (
-    optimizer_bytes,
-    optimizer_traffic,
-    working_bytes,
-)
+from rehearsal.simulator.lowering.formats import optimizer_bytes, optimizer_traffic, working_bytes
 from rehearsal.simulator.lowering.replicas.orthogonalisation import orthogonalisation
 from rehearsal.simulator.lowering.replicas.states import host_update
 from rehearsal.simulator.prediction.memory.peak import memory
@@ -23,13 +19,7 @@ PAIRS = 5
 
 @pytest.mark.parametrize(
     ("optimizer", "states"),
-    [
-        ("sgd", 0),
-        ("momentum", 1),
-        ("adagrad", 1),
-        ("adam", 2),
-        ("lbfgs", 2 * PAIRS + 2),
-    ],
+    [("sgd", 0), ("momentum", 1), ("adagrad", 1), ("adam", 2), ("lbfgs", 2 * PAIRS + 2)],
 )
 @pytest.mark.parametrize(("zero", "shards"), [(0, 1), (1, 4)])
 def test_states_are_fp32_beside_a_master_copy(optimizer, states, zero, shards):
@@ -37,11 +27,7 @@ def test_states_are_fp32_beside_a_master_copy(optimizer, states, zero, shards):
     gradient and the direction. ZeRO divides them all.
     """
     small = plan(data=4).replace(
-        {
-            "training.optimizer": optimizer,
-            "training.history": PAIRS,
-            "parallelism.zero": zero,
-        }
+        {"training.optimizer": optimizer, "training.history": PAIRS, "parallelism.zero": zero}
     )
     held = memory(arrange(small))[0]
     parameters = held.weights / 2
@@ -83,9 +69,7 @@ def test_narrow_states_are_bytes_with_scales_or_nothing():
 
 @pytest.mark.parametrize(("zero", "shards"), [(0, 1), (1, 4)])
 def test_muon_orthogonalises_each_matrix_once(zero, shards):
-    small = plan(data=4).replace(
-        {"training.optimizer": "muon", "parallelism.zero": zero}
-    )
+    small = plan(data=4).replace({"training.optimizer": "muon", "parallelism.zero": zero})
     job = arrange(small)
     model = job.model
     matrices = [

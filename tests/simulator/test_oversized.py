@@ -67,9 +67,7 @@ def test_a_bound_with_a_million_blanks_is_refused(tmp_path):
 
 def test_long_arrays_are_no_tables_and_no_keys():
     cables = "".join(f'["host {n}", "host {n + 1}"],\n' for n in range(1000))
-    flows = "".join(
-        f'{{ from = {n}, to = 0, rate = "1 GB/s" }},\n' for n in range(1000)
-    )
+    flows = "".join(f'{{ from = {n}, to = 0, rate = "1 GB/s" }},\n' for n in range(1000))
     jobs = '[[cluster.background]]\nplan = "a.toml"\n' * 1000
     text = f"[cluster.network]\nfailed = [\n{cables}]\nbackground = [\n{flows}]\n{jobs}"
     assert oversized(text) is None

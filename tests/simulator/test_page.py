@@ -41,9 +41,7 @@ class Page(HTMLParser):
 @pytest.fixture(scope="module")
 def result():
     plan = Plan.load(ROOT / "plans" / "mlp-1gpu-small.toml")
-    return rehearsal.simulate(
-        plan.replace({"title": TITLE, "run.steps": 1000, "run.price": 2.0})
-    )
+    return rehearsal.simulate(plan.replace({"title": TITLE, "run.steps": 1000, "run.price": 2.0}))
 
 
 @pytest.fixture(scope="module")
@@ -103,17 +101,13 @@ def test_sliders_begin_at_the_plan_and_have_a_cell_for_each_combination(page, re
 
 def test_the_command_writes_it_whole(simulate, tmp_path):
     path = tmp_path / "report.html"
-    code, _, _ = simulate(
-        str(ROOT / "plans" / "mlp-1gpu-small.toml"), "--html", str(path)
-    )
+    code, _, _ = simulate(str(ROOT / "plans" / "mlp-1gpu-small.toml"), "--html", str(path))
     assert code == 0
     assert path.read_text(encoding="utf-8").endswith("</html>\n")
 
 
 def test_one_collective_has_no_page(simulate, tmp_path):
     path = tmp_path / "report.html"
-    code, _, _ = simulate(
-        str(ROOT / "plans" / "all-reduce-8-a100.toml"), "--html", str(path)
-    )
+    code, _, _ = simulate(str(ROOT / "plans" / "all-reduce-8-a100.toml"), "--html", str(path))
     assert code == 2
     assert not path.exists()

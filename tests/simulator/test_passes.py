@@ -6,9 +6,7 @@ import pytest
 from rehearsal.models.operators import Linear
 from rehearsal.models.work import Share, Work
 from rehearsal.simulator.lowering.layers.passes import layer_passes
-from rehearsal.simulator.lowering.layers.saved_activations import (
-    saved_activation_bytes,
-)
+from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
 from rehearsal.simulator.primitives.workload import Message, flatten
 from tests.laws.small_plans import plan
 
@@ -45,10 +43,7 @@ def test_one_rank_has_no_messages():
 def test_tensor_ranks_sum_outputs_and_input_gradients():
     passes = layer_passes(BLOCK, TENSOR, "none")
     assert messages(passes.forward) == ["projection all-reduce", "fc2 all-reduce"]
-    assert messages(passes.backward) == [
-        "fc1 gradient all-reduce",
-        "qkv gradient all-reduce",
-    ]
+    assert messages(passes.backward) == ["fc1 gradient all-reduce", "qkv gradient all-reduce"]
     after_product = neighbours(passes.forward, "projection all-reduce")
     assert after_product[0] == "projection F"
 
@@ -118,9 +113,7 @@ def test_beside_flash_attention_its_forward_is_repeated_and_row_sums_are_saved()
     repeated = layer_passes(block, TENSOR, "selective").backward
     kept = layer_passes(block, TENSOR, "none").backward
     assert kernels(repeated) == ["attention F", *kernels(kept)]
-    saved = [
-        saved_activation_bytes(block, TENSOR, each) for each in ("none", "selective")
-    ]
+    saved = [saved_activation_bytes(block, TENSOR, each) for each in ("none", "selective")]
     assert saved[0] - saved[1] == 4 * heads * tokens / TENSOR.tensor
 
 
@@ -157,8 +150,6 @@ def test_products_that_sum_read_and_write_the_sum_and_nothing_fresh():
         for share in (apart, within)
     ]
     parameters = sum(
-        operator.parameters
-        for operator in BLOCK.operators
-        if isinstance(operator, Linear)
+        operator.parameters for operator in BLOCK.operators if isinstance(operator, Linear)
     )
     assert sizes[0] - sizes[1] == 4 * parameters

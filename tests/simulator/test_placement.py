@@ -16,17 +16,13 @@ from tests.laws.small_plans import plan
 @pytest.fixture(scope="module")
 def machine():
     """Nodes of 8 devices and 4 adapters; numbers that divide without rest."""
-    job = prepare(
-        plan(tensor=2, data=16, per_node=8, adapters=4), profile=load_profile("a100")
-    )
+    job = prepare(plan(tensor=2, data=16, per_node=8, adapters=4), profile=load_profile("a100"))
     cluster = replace(
         job.cluster,
         fabric=replace(job.cluster.fabric, bandwidth=1024.0),
         network=replace(job.cluster.network, bandwidth=128.0),
     )
-    links = {
-        name: replace(fit, efficiency=1.0) for name, fit in job.profile.links.items()
-    }
+    links = {name: replace(fit, efficiency=1.0) for name, fit in job.profile.links.items()}
     return cluster, replace(job.profile, links=links)
 
 
@@ -95,11 +91,7 @@ def test_a_network_without_a_fit_waits_like_one_of_its_kind(machine):
 
     fit = link_fit(link, profile)
 
-    assert (fit.start, fit.hop, fit.transfer) == (
-        known.start,
-        known.hop,
-        known.transfer,
-    )
+    assert (fit.start, fit.hop, fit.transfer) == (known.start, known.hop, known.transfer)
     assert fit.efficiency == 0.5
 
 

@@ -165,9 +165,7 @@ def test_plan_keys_are_the_dotted_paths_of_the_contract():
         assert key in keys
 
 
-quantities = st.floats(
-    min_value=1e-300, max_value=1e300, allow_nan=False, allow_infinity=False
-)
+quantities = st.floats(min_value=1e-300, max_value=1e300, allow_nan=False, allow_infinity=False)
 
 
 @given(

@@ -116,8 +116,7 @@ def test_two_names_in_overrides_are_an_error(load):
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "line"),
-    [("seq_len = 4096", "seq_len = 0", 3), ("size = 64", "size = 63", 6)],
+    ("old", "new", "line"), [("seq_len = 4096", "seq_len = 0", 3), ("size = 64", "size = 63", 6)]
 )
 def test_errors_point_at_the_line_of_the_alias(load, old, new, line):
     assert only_error(load, ALIASED.replace(old, new)).line == line

@@ -87,11 +87,7 @@ def test_a_subclass_adds_fields():
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        (
-            "cluster.stragglers",
-            [{"nodes": 1}],
-            "nodes: expected an array, got 1; for ex",
-        ),
+        ("cluster.stragglers", [{"nodes": 1}], "nodes: expected an array, got 1; for ex"),
         ("parallelism.layers", [{"blocks": "1" * 300}], "at most 200 characters"),
         ("parallelism.layers", [{"match": "fc*", "tensor": 10**30}], "is too large"),
     ],

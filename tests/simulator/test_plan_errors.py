@@ -61,58 +61,31 @@ def test_messages_speak_of_plans_not_of_python(path):
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
-        (
-            b"",
-            (
-                "1:1: file: is empty; a plan needs the tables [model], [batch] "
-                "and [cluster]"
-            ),
-        ),
+        (b"", ("1:1: file: is empty; a plan needs the tables [model], [batch] and [cluster]")),
         (
             b" \n\t\n",
-            (
-                "1:1: file: is empty; a plan needs the tables [model], [batch] "
-                "and [cluster]"
-            ),
+            ("1:1: file: is empty; a plan needs the tables [model], [batch] and [cluster]"),
         ),
         (
             b"[model]\nname = \x00",
-            (
-                "2:8: file: is not UTF-8 text: a zero byte at offset 15; "
-                "a plan is a TOML file"
-            ),
+            ("2:8: file: is not UTF-8 text: a zero byte at offset 15; a plan is a TOML file"),
         ),
         (
             b"# caf\xe9\n",
-            (
-                "1:6: file: is not UTF-8 text: byte 0xe9 at offset 5; "
-                "a plan is a TOML file"
-            ),
+            ("1:6: file: is not UTF-8 text: byte 0xe9 at offset 5; a plan is a TOML file"),
         ),
         (
             b"\x7fELF\x02\x01\x01\x00",
-            (
-                "1:8: file: is not UTF-8 text: a zero byte at offset 7; "
-                "a plan is a TOML file"
-            ),
+            ("1:8: file: is not UTF-8 text: a zero byte at offset 7; a plan is a TOML file"),
         ),
-        (
-            b"#" * 10_000_001,
-            "1:1: file: exceeds the size limit of 10 MB for a plan",
-        ),
-        (
-            b"[batch]\nmicro = " + b"9" * 5000,
-            "2:9: syntax: a number has too many digits",
-        ),
+        (b"#" * 10_000_001, "1:1: file: exceeds the size limit of 10 MB for a plan"),
+        (b"[batch]\nmicro = " + b"9" * 5000, "2:9: syntax: a number has too many digits"),
         (
             b"[model]\nwidths = " + b"[" * 5000,
             "1:1: syntax: arrays or tables are nested too deeply",
         ),
     ],
-    ids=[
-        *("empty", "blank", "zero-byte", "latin-1", "binary", "huge"),
-        *("digits", "nested"),
-    ],
+    ids=[*("empty", "blank", "zero-byte", "latin-1", "binary", "huge"), *("digits", "nested")],
 )
 def test_files_that_are_no_plans(tmp_path, content, expected):
     path = tmp_path / "plan.toml"
@@ -146,10 +119,7 @@ def test_a_folder_is_answered_with_the_plans_in_it(tmp_path):
             PermissionError(13, "Permission denied"),
             "1:1: file: permission denied; check the file's permissions",
         ),
-        (
-            OSError(5, "Input/output error"),
-            "1:1: file: cannot be read: Input/output error",
-        ),
+        (OSError(5, "Input/output error"), "1:1: file: cannot be read: Input/output error"),
     ],
     ids=["permission", "device"],
 )

@@ -100,9 +100,7 @@ def test_a_llama_becomes_a_mixture_by_its_keys():
     plan = Plan.from_mapping(mapping(**own))
     assert plan.model.capacity_factor == 1.25
     model = plan.build_model()
-    assert [layer.expert_parameters for layer in model.layers] == [
-        *(0, 0, 4 * 3 * 64 * 96, 0)
-    ]
+    assert [layer.expert_parameters for layer in model.layers] == [*(0, 0, 4 * 3 * 64 * 96, 0)]
     assert Plan.from_mapping(tomllib.loads(plan.dump())) == plan
 
 
@@ -128,22 +126,9 @@ def test_a_llama_gets_latent_attention_by_its_keys():
         ),
         (
             "qwen3-30b-a3b",
-            {
-                "vocabulary": 151936,
-                "heads": 32,
-                "expert_feed_forward": 768,
-                "kv_heads": 4,
-            },
+            {"vocabulary": 151936, "heads": 32, "expert_feed_forward": 768, "kv_heads": 4},
         ),
-        (
-            "llama3-8b",
-            {
-                "vocabulary": 128256,
-                "heads": 32,
-                "feed_forward": 14336,
-                "kv_heads": 8,
-            },
-        ),
+        ("llama3-8b", {"vocabulary": 128256, "heads": 32, "feed_forward": 14336, "kv_heads": 8}),
     ],
 )
 def test_what_tensor_ranks_divide(name, counts):

@@ -12,16 +12,8 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.defaults import default_warnings
-from rehearsal.simulator.output.reporting.notes import (
-    algorithm_notes,
-    link_notes,
-    topology_notes,
-)
-from rehearsal.simulator.planning.graph_defaults import (
-    FROM_CLUSTER,
-    RENAMED,
-    suggestion,
-)
+from rehearsal.simulator.output.reporting.notes import algorithm_notes, link_notes, topology_notes
+from rehearsal.simulator.planning.graph_defaults import FROM_CLUSTER, RENAMED, suggestion
 from rehearsal.simulator.planning.machine_graph import (
     Rates,
     build_machine,
@@ -40,12 +32,7 @@ from rehearsal.simulator.planning.tables.network_value_types import (
     Routing,
     Topology,
 )
-from rehearsal.topologies.graphs.families import (
-    FAMILIES,
-    NODES,
-    node_parameters_of,
-    parameters_of,
-)
+from rehearsal.topologies.graphs.families import FAMILIES, NODES, node_parameters_of, parameters_of
 from rehearsal.topologies.graphs.layouts import Spread
 from rehearsal.topologies.graphs.routes import Paths
 
@@ -348,10 +335,7 @@ def test_every_permutation_is_an_order(order):
     assert list(order_faults(tuple(order), len(order))) == []
 
 
-@given(
-    order=st.lists(st.integers(0, 12), min_size=1, max_size=12),
-    nodes=st.integers(1, 12),
-)
+@given(order=st.lists(st.integers(0, 12), min_size=1, max_size=12), nodes=st.integers(1, 12))
 def test_whatever_is_no_permutation_has_a_fault(order, nodes):
     is_whole = sorted(order) == list(range(nodes))
     assert (not list(order_faults(tuple(order), nodes))) == is_whole
@@ -401,9 +385,7 @@ def test_it_is_said_why_a_topology_cannot_matter(made, said):
 def test_one_adapter_for_many_devices_is_said_unless_it_was_asked_for():
     large = Plan.load("plans/gpt-175b-512gpu.toml")
     assert default_warnings(large) == []
-    (note,) = default_warnings(
-        large.replace({"cluster.network.adapters_per_node": None})
-    )
+    (note,) = default_warnings(large.replace({"cluster.network.adapters_per_node": None}))
     assert "the 8 GPUs of a node share 1 NIC" in note
 
 

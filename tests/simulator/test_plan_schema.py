@@ -11,12 +11,7 @@ from rehearsal.simulator.cli.key_reference import key_reference
 from rehearsal.simulator.cli.plans_and_results import load_any
 from rehearsal.simulator.cli.schema import json_schema
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import (
-    ARRAYS,
-    SECTIONS,
-    keys_in,
-    plan_keys,
-)
+from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, keys_in, plan_keys
 
 ROOT = Path(__file__).parents[2]
 PLANS = sorted((ROOT / "plans").glob("*.toml"))
@@ -203,9 +198,7 @@ def test_names_are_enumerated_and_quantities_have_a_pattern():
     ],
 )
 def test_patterns_agree_with_the_loader(validator, key, text, is_valid):
-    content = tomllib.loads(
-        (ROOT / "plans" / "gpt-175b-512gpu.toml").read_text(encoding="utf-8")
-    )
+    content = tomllib.loads((ROOT / "plans" / "gpt-175b-512gpu.toml").read_text(encoding="utf-8"))
     content["cluster"]["network"][key] = text
     assert validator.is_valid(content) == is_valid
     if is_valid:
@@ -225,9 +218,7 @@ def test_committed_page_of_keys_is_the_generated_one() -> None:
 
 
 def test_page_of_keys_has_a_row_for_each_key_below_its_table() -> None:
-    sections = dict(
-        part.split("\n", 1) for part in key_reference().split("\n## ") if "|" in part
-    )
+    sections = dict(part.split("\n", 1) for part in key_reference().split("\n## ") if "|" in part)
     for table in SECTIONS:
         heading = f"`[[{table}]]`" if table in ARRAYS else f"`[{table}]`"
         lines = sections[heading].splitlines()

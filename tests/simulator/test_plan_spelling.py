@@ -35,11 +35,7 @@ USUAL = {
 def test_one_meaning_is_taken_whatever_the_spelling(key, spelling):
     plan, usual = Plan.from_mapping(USUAL, {key: spelling}), Plan.from_mapping(USUAL)
     assert plan.build_cluster() == usual.build_cluster()
-    assert (plan.model, plan.batch, plan.training) == (
-        usual.model,
-        usual.batch,
-        usual.training,
-    )
+    assert (plan.model, plan.batch, plan.training) == (usual.model, usual.batch, usual.training)
 
 
 @pytest.mark.parametrize(

@@ -41,9 +41,7 @@ def pipeline(gpt):
 def words_of(path: Path) -> str:
     """All text of an SVG, which stays text."""
     root = ET.fromstring(path.read_text(encoding="utf-8"))
-    return "\n".join(
-        "".join(e.itertext()) for e in root.iter() if e.tag.endswith("text")
-    )
+    return "\n".join("".join(e.itertext()) for e in root.iter() if e.tag.endswith("text"))
 
 
 def test_every_part_of_the_step_has_a_name_and_a_colour():
@@ -75,9 +73,7 @@ def test_the_suffix_chooses_the_format(result, tmp_path, suffix):
 
 
 @pytest.mark.parametrize("name", ["parts.gif", "parts", "parts.svg.gz", ""])
-def test_an_unknown_suffix_is_a_usage_error_that_says_what_is_allowed(
-    result, tmp_path, name
-):
+def test_an_unknown_suffix_is_a_usage_error_that_says_what_is_allowed(result, tmp_path, name):
     path = tmp_path / name if name else name
     with pytest.raises(UnknownFormat, match=r"allowed: \.svg, \.png") as caught:
         plot_breakdown(result, path)
@@ -112,11 +108,7 @@ scale(plan, {{"batch.micro": [32, 64]}}).plot({str(tmp_path / "c.svg")!r})
 print("matplotlib.pyplot" in sys.modules)
 """
     done = subprocess.run(
-        [sys.executable, "-c", program],
-        capture_output=True,
-        text=True,
-        check=True,
-        cwd=ROOT,
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT
     )
     assert done.stdout.strip() == "False"
 

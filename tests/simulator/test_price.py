@@ -87,9 +87,7 @@ def test_parts_of_busy_add_up(price):
 
 @given(items, runs, times, times)
 @settings(derandomize=True, deadline=None)
-def test_beside_is_two_streams_that_start_and_end_together(
-    sent, run, device_ready, host_start
-):
+def test_beside_is_two_streams_that_start_and_end_together(sent, run, device_ready, host_start):
     # The host issues the message, then the kernels; each stream waits for its own
     # kernels only, and what follows for both.
     together = message(*sent[1:]).beside(in_a_row(price_of(item) for item in run))

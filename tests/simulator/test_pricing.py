@@ -21,9 +21,7 @@ def pricer():
     No library is known for the device, so that all collectives are closed forms.
     """
     job = prepare(plan(tensor=2, data=2), profile=load_profile("a100"))
-    fit = replace(
-        job.profile.links["nvlink-3"], efficiency=1.0, start=8.0, hop=1.0, transfer=16.0
-    )
+    fit = replace(job.profile.links["nvlink-3"], efficiency=1.0, start=8.0, hop=1.0, transfer=16.0)
     profile = replace(
         job.profile,
         **{name: 1.0 for name in UNITS if name.endswith("_efficiency")},
@@ -35,9 +33,7 @@ def pricer():
         host_step=64.0,
         links={"nvlink-3": fit},
     )
-    device = replace(
-        job.cluster.device, memory_bandwidth=1.0, num_units=1, architecture=""
-    )
+    device = replace(job.cluster.device, memory_bandwidth=1.0, num_units=1, architecture="")
     fabric = replace(job.cluster.fabric, bandwidth=1.0)
     cluster = replace(job.cluster, device=device, fabric=fabric)
     return replace(job.pricer, cluster=cluster, profile=profile, peak=1e30)
@@ -126,9 +122,7 @@ def test_heads_that_are_no_multiple_of_eight_run_without_tensor_cores(pricer):
     slow = replace(pricer, cluster=replace(pricer.cluster, device=device), peak=48.0)
 
     def time(width, batch):
-        work = matrix_work(
-            "scores", rows=256, columns=256, inner=width, batch=batch, element=0
-        )
+        work = matrix_work("scores", rows=256, columns=256, inner=width, batch=batch, element=0)
         return slow.item(work, "forward").busy - 1
 
     assert time(112, 2) == 2 * 256 * 256 * 112 * 2 / 48.0

@@ -47,9 +47,7 @@ def test_the_optimizer_comes_after():
 
 def test_steps_follow_each_other_where_the_norm_is_checked_afterwards():
     # ZB-V begins and ends on one rank, which holds the tied table: nothing is summed.
-    small = profiled(
-        schedule="zb-v", layers=2 * P, forward="2 s", backward_weight="2 s"
-    )
+    small = profiled(schedule="zb-v", layers=2 * P, forward="2 s", backward_weight="2 s")
     later = small.replace({"training.post_validation": True})
     assert step_time(prepare(later)) == pytest.approx(M * 6, rel=1e-4)
     assert step_time(prepare(small)) == pytest.approx(M * 6 + P - 1, rel=1e-4)

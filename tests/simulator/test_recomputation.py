@@ -111,10 +111,7 @@ def test_torch_stops_and_megatron_does_not():
     ("other", "problem"),
     [
         ({"parallelism.recompute_early": True}, "recomputes the whole stage"),
-        (
-            {"parallelism.zero": 3, "parallelism.gather": "weight"},
-            "recomputes whole layers",
-        ),
+        ({"parallelism.zero": 3, "parallelism.gather": "weight"}, "recomputes whole layers"),
     ],
 )
 def test_what_computes_whole_blocks_does_not_stop(other, problem):

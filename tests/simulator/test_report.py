@@ -19,14 +19,9 @@ def report(given_plan):
 
 def test_the_heading_says_what_runs_where():
     text = report(
-        plan(
-            tensor=2,
-            pipeline=2,
-            data=2,
-            schedule="interleaved",
-            chunks=2,
-            sequence=True,
-        ).replace({"title": "A title"})
+        plan(tensor=2, pipeline=2, data=2, schedule="interleaved", chunks=2, sequence=True).replace(
+            {"title": "A title"}
+        )
     )
     assert text.startswith("A title\n")
     assert "on 8 GPUs: 1 node x 8 a100-sxm4-80gb" in text

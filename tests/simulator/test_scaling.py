@@ -53,11 +53,7 @@ def made(devices, rate, *, status="completed", **seconds_per_sample) -> Point:
         memory_capacity_bytes=2.0,
     )
     return Point(
-        settings={NODES: devices},
-        devices=devices,
-        plan=None,
-        status=status,
-        measures=measures,
+        settings={NODES: devices}, devices=devices, plan=None, status=status, measures=measures
     )
 
 
@@ -110,9 +106,7 @@ def test_speedup_and_efficiency_are_relative_to_the_first_point(resnet):
     assert (first["speedup"], first["efficiency"]) == (1.0, 1.0)
     for row in others:
         # The batch is the same, so the ratio of rates is the ratio of times.
-        assert row["speedup"] == pytest.approx(
-            first["step_time_s"] / row["step_time_s"]
-        )
+        assert row["speedup"] == pytest.approx(first["step_time_s"] / row["step_time_s"])
         ratio = row["devices"] / first["devices"]
         assert row["efficiency"] == pytest.approx(row["speedup"] / ratio)
 
@@ -208,9 +202,7 @@ def test_a_batch_that_does_not_grow_in_whole_samples_is_a_reason(gpt):
     plan = gpt.replace({"batch.global": 48})  # on 512 devices
     (point,) = scale(plan, {NODES: [1]}, weak=True).points
     assert point.status == "invalid"
-    assert (
-        point.reason == "batch.global: 3/32 samples per GPU x 8 GPUs is not an integer"
-    )
+    assert point.reason == "batch.global: 3/32 samples per GPU x 8 GPUs is not an integer"
 
 
 def test_what_does_not_fit_is_shown_but_is_no_reference(gpt):
@@ -344,9 +336,7 @@ def test_perfect_scaling_pays_and_blames_nobody():
 
 
 def test_at_one_size_the_answer_is_the_fastest_point(gpt):
-    scaling = scale(
-        gpt, {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]}
-    )
+    scaling = scale(gpt, {"parallelism.tensor": [4, 8], "parallelism.pipeline": [8, 16]})
     feasible = [p for p in scaling.points if p.is_feasible]
     best = max(feasible, key=lambda p: p.measures.samples_per_s)
     assert scaling.answer.startswith("Fastest: ")
@@ -446,10 +436,7 @@ def test_keys_of_a_tuple_change_together(resnet):
     together = ("cluster.network.link", "cluster.network.adapters_per_node")
     scaling = scale(resnet, {together: [(LINKS[0], 1), (LINKS[1], 4)]})
     assert scaling.keys == together
-    assert [tuple(p.settings.values()) for p in scaling.points] == [
-        (LINKS[0], 1),
-        (LINKS[1], 4),
-    ]
+    assert [tuple(p.settings.values()) for p in scaling.points] == [(LINKS[0], 1), (LINKS[1], 4)]
     with pytest.raises(PlanError, match="needs 2 values per point"):
         scale(resnet, {together: [LINKS]} | {NODES: [1]} | {together: [(1,)]})
 
@@ -459,10 +446,7 @@ def test_keys_of_a_tuple_change_together(resnet):
     [
         ("batch.micro=4..20", {"batch.micro": [4, 8, 16]}),
         ("batch.micro=1,4..12:4", {"batch.micro": [1, 4, 8, 12]}),
-        (
-            "batch.micro+model.name=1+a,2+b",
-            {("batch.micro", "model.name"): [(1, "a"), (2, "b")]},
-        ),
+        ("batch.micro+model.name=1+a,2+b", {("batch.micro", "model.name"): [(1, "a"), (2, "b")]}),
     ],
 )
 def test_values_on_the_command_line(text, found):

@@ -89,9 +89,7 @@ def test_dualpipe_v_has_the_published_bubble_and_activations(case, cost):
     """(PP / 2 - 1) (F&B + B - 3 W) and PP + 1 chunks; PP stages on PP / 2 ranks."""
     shape, rows, pairs = case
     forward, weights = cost
-    run, prices = workload(
-        rows, {"F": forward, "I": forward, "W": weights}, pairs=pairs
-    )
+    run, prices = workload(rows, {"F": forward, "I": forward, "W": weights}, pairs=pairs)
     end = max(longest_path(build_graph(run, prices)).end)
     stages, whole = 2 * shape.pipeline, forward + weights
     bubble = (stages // 2 - 1) * (forward + whole + whole - 3 * weights)
@@ -101,9 +99,7 @@ def test_dualpipe_v_has_the_published_bubble_and_activations(case, cost):
 
 @given(paired("interleaved"))
 @settings(derandomize=True, deadline=None, max_examples=10)
-def test_interleaved_pairs_have_the_bubble_of_interleaving_and_keep_one_chunk_more(
-    case,
-):
+def test_interleaved_pairs_have_the_bubble_of_interleaving_and_keep_one_chunk_more(case):
     """(p - 1) (F + B) of one chunk; one more forward before the first backward."""
     shape, rows, pairs = case
     times = {"F": 1.0, "I": 1.0, "W": 1.0}
@@ -122,9 +118,7 @@ def test_the_two_ranks_in_the_middle_begin_apart():
     Rank 0: 0F3 3B5 and so on, all in pairs; rank 1: 1F2 2B4 apart, then 2F6 1B0.
     """
     rows = SCHEDULES["dualpipe"].rows(Shape(4, 8))
-    pairs = {
-        str(one): str(two) for one, two in SCHEDULES["dualpipe"].pairs(rows).items()
-    }
+    pairs = {str(one): str(two) for one, two in SCHEDULES["dualpipe"].pairs(rows).items()}
     assert (pairs["0F3"], pairs["2F6"]) == ("3B5", "1B0")
     assert "1F2" not in pairs
 

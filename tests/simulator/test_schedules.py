@@ -84,9 +84,7 @@ def test_every_schedule_is_valid(case):
 @pytest.mark.parametrize("name", NAMES)
 @given(st.data(), st.sampled_from(COSTS), st.sampled_from([0.0, 0.5]))
 @settings(derandomize=True, deadline=None, max_examples=4)
-def test_both_engines_run_every_schedule_as_the_reference_does(
-    name, data, cost, transfer
-):
+def test_both_engines_run_every_schedule_as_the_reference_does(name, data, cost, transfer):
     _, shape = data.draw(shapes([name]))
     rows = SCHEDULES[name].rows(shape)
     run, prices = workload(rows, times_of(cost, shape.chunks), transfer)
@@ -196,8 +194,7 @@ def test_check_refuses(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "lacking"),
-    [("0F0\n", "0B0"), ("0F0,0I0\n", "0W0"), ("0F0,0I0,0W0\n1F0,1I0\n", "1W0")],
+    ("text", "lacking"), [("0F0\n", "0B0"), ("0F0,0I0\n", "0W0"), ("0F0,0I0,0W0\n1F0,1I0\n", "1W0")]
 )
 def test_check_names_what_is_missing(text, lacking):
     with pytest.raises(ValueError, match=f"lacks {lacking}\nrank 0: 0F0"):

@@ -237,9 +237,7 @@ def test_fewest_devices_come_first():
 
 
 def test_if_nothing_fits_it_says_what_would_help():
-    large = small(device="v100-sxm2-16gb").replace(
-        {"model.layers": 16, "model.hidden": 4096}
-    )
+    large = small(device="v100-sxm2-16gb").replace({"model.layers": 16, "model.hidden": 4096})
     found = search(large, keep=keys("zero", "tensor", "pipeline"))
     assert found.ranked == ()
     assert found.best is None

@@ -60,9 +60,7 @@ def test_equal_layers_share_a_body_and_places_do_not():
     """
     small = {"pipeline": 4, "layers": 32, "microbatches": 2}
     _, few, _ = written_out(lowered(networked("star", **small)), ())
-    _, many, _ = written_out(
-        lowered(networked("star", **small | {"microbatches": 8})), ()
-    )
+    _, many, _ = written_out(lowered(networked("star", **small | {"microbatches": 8})), ())
     assert len(few) == len(many)
     pairs = [each.message.pair for each in few.values() if each.message.axis != "model"]
     assert {(0, 1), (1, 2), (2, 3), (1, 0), (2, 1), (3, 2)} <= set(pairs)
@@ -75,9 +73,7 @@ def test_ranks_written_out_keep_their_place_on_the_mesh():
     split, sent, _ = written_out(unfolded, ())
     assert split.roles == unfolded.roles
     places = {
-        (role.data, role.pipeline, role.tensor)
-        for each in sent.values()
-        for role in each.roles
+        (role.data, role.pipeline, role.tensor) for each in sent.values() for role in each.roles
     }
     assert len(places) == given_plan.world_size
 
@@ -95,7 +91,5 @@ def test_messages_inside_plain_nodes_share_no_link():
     choices = {"tensor": 2, "data": 2, "per_node": 2}
     job = prepare(networked("star", **choices))
     assert job.routed is not None
-    axes = {
-        message.axis for body in job.routed.traffic for message in messages_in(body)
-    }
+    axes = {message.axis for body in job.routed.traffic for message in messages_in(body)}
     assert axes == {"data"}

@@ -136,16 +136,11 @@ def test_both_engines_and_all_ranks_agree(order, is_overlapped):
     assert simulate(own, engine="analytical").step_time_s == pytest.approx(
         folded.step_time_s, rel=1e-12
     )
-    assert simulate(own, is_folded=False).step_time_s == pytest.approx(
-        folded.step_time_s, rel=1e-9
-    )
+    assert simulate(own, is_folded=False).step_time_s == pytest.approx(folded.step_time_s, rel=1e-9)
 
 
 def test_overlap_costs_no_more_than_the_latencies_of_its_messages():
-    times = [
-        simulate(plan(**{"synchronization.pull": order})).step_time_s
-        for order in ORDERS
-    ]
+    times = [simulate(plan(**{"synchronization.pull": order})).step_time_s for order in ORDERS]
     serial = simulate(plan(**{"synchronization.overlap": False})).step_time_s
     assert max(times) <= serial + 6 * 26e-6  # four more messages' latencies
 
@@ -156,9 +151,7 @@ def test_pushes_and_pulls_share_the_ports_of_servers_on_the_nodes():
     49,920 B at 1 Mbit/s take 0.399 s.
     """
     slow = {"cluster.network.bandwidth": "1 Mbit/s"}
-    result = simulate(
-        plan(per_node=1, **slow, **{"synchronization.pull": "after-push"})
-    )
+    result = simulate(plan(per_node=1, **slow, **{"synchronization.pull": "after-push"}))
     rate = catalogue.link("ethernet-10").efficiency * 1e6 / 8
     sent = 2 * 4 * PARAMETERS / 2
     assert result.step_time_s - 10e-3 == pytest.approx(sent / rate, rel=0.02)
@@ -216,8 +209,7 @@ def test_every_stage_pushes_its_own_parameters_and_copies_of_none_are_summed():
     """The last of two stages has a copy of the table of words, and pushes it too."""
     result = simulate(served(pipeline=2, data=4))
     pushed, pulled = (
-        sum(row.bytes for row in result.ledger if row.op == op)
-        for op in ("push", "pull")
+        sum(row.bytes for row in result.ledger if row.op == op) for op in ("push", "pull")
     )
     assert pushed == pulled == 2 * (result.job.model.parameters + 128 * 64)
     assert not [row for row in result.ledger if row.op == "all-reduce"]
@@ -239,9 +231,7 @@ def test_all_ranks_and_engines_agree_on_a_switch_and_on_a_star(tensor, pipeline)
 
 
 @pytest.mark.parametrize("overlap", [True, False])
-def test_one_server_of_four_equal_stages_takes_as_long_on_a_switch_as_on_a_star(
-    overlap,
-):
+def test_one_server_of_four_equal_stages_takes_as_long_on_a_switch_as_on_a_star(overlap):
     """Stages push one after the other there, which a switch knows nothing of."""
     keys = {"scheme": "parameter-server", "servers": 1, "overlap": overlap}
     table = {
@@ -255,11 +245,7 @@ def test_one_server_of_four_equal_stages_takes_as_long_on_a_switch_as_on_a_star(
     times = [
         simulate(
             Plan.from_mapping(
-                table,
-                {
-                    "cluster.network.link": "ethernet-10",
-                    "cluster.network.topology": topology,
-                },
+                table, {"cluster.network.link": "ethernet-10", "cluster.network.topology": topology}
             )
         ).step_time_s
         for topology in ("switch", "star")
@@ -281,9 +267,7 @@ def test_a_small_stage_keeps_a_server_busy_for_its_own_gradients_only():
 
 def test_a_server_on_a_ring_hears_half_of_the_farthest_worker_on_either_side():
     """Of four nodes three push to the first: S from one beside it, and S / 2."""
-    own = plan(
-        4, 1, **{"cluster.network.topology": "ring", "synchronization.servers": 1}
-    )
+    own = plan(4, 1, **{"cluster.network.topology": "ring", "synchronization.servers": 1})
     carried = simulate(own).link_bytes
     size = 4 * PARAMETERS
     assert sorted(carried) == pytest.approx([0.5 * size] * 4 + [1.5 * size] * 4)
@@ -349,9 +333,7 @@ def test_servers_have_hosts_that_a_graph_leaves_free():
     slow = {"cluster.network.bandwidth": "1 Gbit/s", "synchronization.servers": 2}
     switch = simulate(dedicated(**slow)).step_time_s
     tree = {"cluster.network.topology": "fat-tree", "cluster.network.k": 4}
-    assert simulate(dedicated(**slow, **tree)).step_time_s == pytest.approx(
-        switch, rel=1e-3
-    )
+    assert simulate(dedicated(**slow, **tree)).step_time_s == pytest.approx(switch, rel=1e-3)
 
 
 def test_devices_that_add_equal_parts_push_no_more_than_a_bucket_at_once():

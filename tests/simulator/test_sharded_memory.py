@@ -62,9 +62,7 @@ def test_whole_gradients_replace_their_shards_until_the_last_microbatch(zero):
 
 def test_zero_2_has_whole_gradients_of_one_stage_at_a_time():
     """Ranks of a pipeline take turns at two stages every two of four micro-batches."""
-    small = plan(
-        data=N, layers=4, pipeline=2, microbatches=4, hidden=512, vocabulary=8, length=8
-    )
+    small = plan(data=N, layers=4, pipeline=2, microbatches=4, hidden=512, vocabulary=8, length=8)
     keys = {"parallelism.schedule": "interleaved", "parallelism.virtual_stages": 2}
     small = small.replace({**keys, "parallelism.zero": 2})
     runs = memory(prepare(small))[0]
@@ -110,7 +108,6 @@ def test_zero_2_that_keeps_whole_gradients_takes_as_long_as_zero_1():
 def test_each_stage_of_zero_holds_less(microbatches):
     small = plan(data=8, layers=8, microbatches=microbatches, hidden=256, overlap=True)
     totals = [
-        memory(prepare(small.replace({"parallelism.zero": zero})))[0].total
-        for zero in range(4)
+        memory(prepare(small.replace({"parallelism.zero": zero})))[0].total for zero in range(4)
     ]
     assert totals == sorted(totals, reverse=True)

@@ -13,10 +13,7 @@ from rehearsal.simulator.cli import main
 from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.output.reporting.similarity_search import search_report
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
-from rehearsal.simulator.prediction.similarity_search.result import (
-    SCANNED,
-    predict_search,
-)
+from rehearsal.simulator.prediction.similarity_search.result import SCANNED, predict_search
 
 PATH = Path(__file__).parents[2] / "plans" / "deep1b-4-titan-x.toml"
 PROBES = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -65,10 +62,7 @@ def sift1b(deep1b):
 
 def changed(plan, changes):
     return plan.replace(
-        {
-            key if "." in key else f"similarity_search.{key}": value
-            for key, value in changes.items()
-        }
+        {key if "." in key else f"similarity_search.{key}": value for key, value in changes.items()}
     )
 
 
@@ -85,11 +79,7 @@ def test_one_row_sets_the_rate(sift1b):
 
 @pytest.mark.parametrize(
     ("name", "times", "queries", "bound"),
-    [
-        ("sift1b", SIFT1B, 1e4, 0.17),
-        ("deep1b", DEEP1B, 1e4, 0.13),
-        ("deep1b", GRAPH, 1e9, 0.26),
-    ],
+    [("sift1b", SIFT1B, 1e4, 0.17), ("deep1b", DEEP1B, 1e4, 0.13), ("deep1b", GRAPH, 1e9, 0.26)],
 )
 def test_published_times_of_a_billion_vectors(name, times, queries, bound, request):
     plan = request.getfixturevalue(name)
@@ -138,9 +128,7 @@ def test_memory_is_that_of_codes_and_tables(deep1b, sift1b):
 
 
 def test_shards_divide_codes_and_copies_divide_queries(deep1b):
-    two, four, one = (
-        predict_search(changed(deep1b, {"shards": shards})) for shards in (2, 4, 1)
-    )
+    two, four, one = (predict_search(changed(deep1b, {"shards": shards})) for shards in (2, 4, 1))
     assert [result.plan.copies for result in (two, four, one)] == [2, 1, 4]
     assert two.memory.codes == 2 * four.memory.codes
     assert four.parts.cells_s == pytest.approx(2 * two.parts.cells_s, rel=0.01)

@@ -17,11 +17,7 @@ from rehearsal.simulator.primitives.workload import Message, flatten
 from tests.laws.small_plans import plan, plans, step_time
 
 BLOCK = plan().build_model().layers[1]
-SHARES = [
-    Share(samples=1),
-    Share(samples=2, tensor=4),
-    Share(samples=2, tensor=4, sequence=4),
-]
+SHARES = [Share(samples=1), Share(samples=2, tensor=4), Share(samples=2, tensor=4, sequence=4)]
 
 
 def leaves(items, kind):
@@ -93,8 +89,7 @@ def test_dualpipe_holds_and_sums_every_stage_twice():
     copies = [op for op in double.workload.ops if op.name == "copies"]
     assert [op.ranks for op in copies] == [(0, 3), (1, 2)]
     held = [
-        sum(low.parameters for low in job.stages for _ in low.ranks)
-        for job in (single, double)
+        sum(low.parameters for low in job.stages for _ in low.ranks) for job in (single, double)
     ]
     # Of a tied table the single pipeline holds two, and the double one two as well.
     table = single.stages[0].stage.layers[0].operators[0].parameters
@@ -129,9 +124,7 @@ def test_plans_whose_schedule_does_not_fit(choices, fault):
 
 @pytest.mark.parametrize("schedule", ["zb-v", "dualpipe"])
 def test_unfolding_two_directions_changes_nothing(schedule):
-    small = plan(
-        pipeline=2, tensor=2, data=2, schedule=schedule, microbatches=4, layers=4
-    )
+    small = plan(pipeline=2, tensor=2, data=2, schedule=schedule, microbatches=4, layers=4)
     folded, unfolded = (prepare(small, is_folded=is_it) for is_it in (True, False))
     assert step_time(unfolded) == pytest.approx(step_time(folded), rel=1e-12)
 

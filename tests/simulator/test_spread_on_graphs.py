@@ -32,9 +32,7 @@ def test_an_all_to_all_crosses_as_many_links_as_its_ranks_are_apart():
 
     Over 16 directed links that is S each, where ways of the same length are shared.
     """
-    on_links, size = carried(
-        on_a_ring(data=NODES, expert=NODES, experts=EXPERTS), "all-to-all"
-    )
+    on_links, size = carried(on_a_ring(data=NODES, expert=NODES, experts=EXPERTS), "all-to-all")
     assert on_links.sum() == pytest.approx(16 * size)
     assert on_links.max() <= 1.5 * size
 

@@ -26,9 +26,7 @@ def longest(blocks, sizes, before, after):
 
 
 def blocks_of(job):
-    return [
-        sum(layer.role == "block" for layer in low.stage.layers) for low in job.stages
-    ]
+    return [sum(layer.role == "block" for layer in low.stage.layers) for low in job.stages]
 
 
 @given(times, st.integers(1, 8), st.integers(0, 9), st.integers(0, 9))
@@ -42,8 +40,7 @@ def test_no_other_cut_has_a_faster_slowest_stage(blocks, stages, before, after):
     assert min(found) >= 1
     cuts = combinations(range(1, len(blocks)), stages - 1)
     every = [
-        [b - a for a, b in zip((0, *ends), (*ends, len(blocks)), strict=True)]
-        for ends in cuts
+        [b - a for a, b in zip((0, *ends), (*ends, len(blocks)), strict=True)] for ends in cuts
     ]
     best = min(longest(blocks, sizes, before, after) for sizes in every)
     assert best == longest(blocks, found, before, after)
@@ -89,9 +86,7 @@ def test_ends_may_be_without_blocks():
 
 
 def test_balance_by_time_needs_no_even_division():
-    plan(pipeline=4, layers=16).replace(
-        {"parallelism.balance": "time", "model.layers": 15}
-    )
+    plan(pipeline=4, layers=16).replace({"parallelism.balance": "time", "model.layers": 15})
 
 
 def test_the_report_and_the_json_give_layers_per_stage():

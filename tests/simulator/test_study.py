@@ -62,10 +62,7 @@ def test_panels_are_plans_by_what_is_left_and_lines_are_the_first_key(made, tmp_
     assert titles == ["ethernet-10", "infiniband-hdr"]
     for axes in figure.axes:
         labels = [line.get_label() for line in axes.get_lines()]
-        assert [label for label in labels if not label.startswith("_")] == [
-            "switch",
-            "star",
-        ]
+        assert [label for label in labels if not label.startswith("_")] == ["switch", "star"]
     first = path.read_bytes()
     made.plot(path)
     assert path.read_bytes() == first

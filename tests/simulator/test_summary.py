@@ -47,9 +47,7 @@ def test_causal_mfu_drops_half_of_the_attention_flops(attention):
     model = {"name": "llama3-8b", "layers": 2, "attention": attention}
     result = predicted(NODE, model=model)
     masked = 6 * 2 * 4096 * 8192 * result.tokens_per_s / result.world_size
-    assert 1 - result.causal_mfu / result.mfu == pytest.approx(
-        masked / result.device_flop_per_s
-    )
+    assert 1 - result.causal_mfu / result.mfu == pytest.approx(masked / result.device_flop_per_s)
 
 
 def test_causal_mfu_is_shown_only_where_it_differs():

@@ -50,10 +50,7 @@ def test_a_node_on_a_switch_is_as_if_the_plan_said_it(plan_of):
 
 def test_a_changed_plan_keeps_its_file(plan_of):
     changed = plan_of(ON_SWITCH, nodes=1).replace(nodes=4)
-    assert (changed.cluster.num_devices, changed.cluster.network.adapters_per_node) == (
-        32,
-        4,
-    )
+    assert (changed.cluster.num_devices, changed.cluster.network.adapters_per_node) == (32, 4)
 
 
 @pytest.mark.parametrize(("links", "has_graph"), [("NV4", False), ("NV2", True)])

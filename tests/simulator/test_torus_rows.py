@@ -29,8 +29,7 @@ def summed(plan):
 
 @pytest.mark.parametrize("family", ["torus", "mesh"])
 @pytest.mark.parametrize(
-    ("shape", "rows"),
-    [((4, 8), 4), ((2, 16), 2), ((3, 5), 3), ((2, 4, 4), 4), ((2, 3, 4), 4)],
+    ("shape", "rows"), [((4, 8), 4), ((2, 16), 2), ((3, 5), 3), ((2, 4, 4), 4), ((2, 3, 4), 4)]
 )
 def test_a_turned_grid_takes_as_long_as_rings_between_neighbours(family, shape, rows):
     """2 (r + c - 2) α + 2 (n - 1) / n · S / b: no message waits for another's link."""

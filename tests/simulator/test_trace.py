@@ -72,8 +72,7 @@ def test_messages_that_share_a_link_last_longer_than_alone():
         longer[engine] = {
             event["name"]
             for event in events
-            if "alone_us" in event["args"]
-            and event["dur"] > 1.2 * event["args"]["alone_us"]
+            if "alone_us" in event["args"] and event["dur"] > 1.2 * event["args"]["alone_us"]
         }
     assert longer == {"analytical": set(), "event": {"send 1B1"}}
 

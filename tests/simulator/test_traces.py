@@ -19,15 +19,7 @@ PLAN = {
 
 def event(category, name, begin, length, **more):
     times = {"ts": begin, "dur": length}
-    return {
-        "ph": "X",
-        "cat": category,
-        "name": name,
-        "pid": 0,
-        "tid": 7,
-        **times,
-        **more,
-    }
+    return {"ph": "X", "cat": category, "name": name, "pid": 0, "tid": 7, **times, **more}
 
 
 # Two steps of 100 us on a GPU, which begins 30 us after its host.
@@ -176,9 +168,7 @@ def test_instants_count_once():
     assert exposed(messages, covered) == {"a": 2.0, "b": 2.0}
 
 
-def launched_steps(
-    marks, kernels, categories=("user_annotation", "cuda_runtime", "kernel")
-):
+def launched_steps(marks, kernels, categories=("user_annotation", "cuda_runtime", "kernel")):
     """Steps that each launch one kernel; times are (start, duration) in ms."""
     mark, launch, kernel = categories
     for index, (host, gpu) in enumerate(zip(marks, kernels, strict=True)):
@@ -188,18 +178,12 @@ def launched_steps(
             (kernel, "gemm", gpu),
         ):
             times = {"ts": start * 1000, "dur": length * 1000}
-            yield {
-                "ph": "X",
-                "cat": category,
-                "name": name,
-                "args": {"correlation": index},
-            } | times
+            yield {"ph": "X", "cat": category, "name": name, "args": {"correlation": index}} | times
 
 
 @pytest.mark.parametrize("backlog", [0, 250])
 @pytest.mark.parametrize(
-    "categories",
-    [("user_annotation", "cuda_runtime", "kernel"), ("Operator", "Runtime", "Kernel")],
+    "categories", [("user_annotation", "cuda_runtime", "kernel"), ("Operator", "Runtime", "Kernel")]
 )
 def test_a_step_ends_with_its_last_kernel(tmp_path, categories, backlog):
     marks = [(0, 30), (30, 70), (100, 100)]
@@ -217,11 +201,7 @@ def test_another_world_size_gets_a_note(tmp_path, world_size):
     info = {"rank": 0, "world_size": world_size}
     path.write_text(json.dumps({"traceEvents": events, "distributedInfo": info}))
     plan = Plan.from_mapping(
-        {
-            "model": {"name": "gpt2"},
-            "batch": {"global": 1},
-            "cluster": {"device": "h100"},
-        }
+        {"model": {"name": "gpt2"}, "batch": {"global": 1}, "cluster": {"device": "h100"}}
     )
     text = compare_trace(plan, path).text()
     assert ("world size of 64, but the plan has 1" in text) == (world_size == 64)

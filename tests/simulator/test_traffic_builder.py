@@ -179,16 +179,12 @@ CUT = [["host 0", "host 1"], ["host 2", "host 3"]]
 
 
 def test_a_cut_network_is_infeasible_and_the_error_says_who_is_apart():
-    with pytest.raises(
-        Infeasible, match=r"partitioned by 2 failed links.*host 0.*host 1"
-    ):
+    with pytest.raises(Infeasible, match=r"partitioned by 2 failed links.*host 0.*host 1"):
         simulate(networked("ring", **LARGE, network={"failed": CUT}))
 
 
 @pytest.mark.parametrize("engine", ["analytical", "event"])
-def test_the_command_line_ends_with_3_where_the_network_is_cut(
-    tmp_path, capsys, engine
-):
+def test_the_command_line_ends_with_3_where_the_network_is_cut(tmp_path, capsys, engine):
     path = tmp_path / "plan.toml"
     given_plan = networked("ring", **LARGE, network={"failed": CUT})
     path.write_text(given_plan.dump(), encoding="utf-8")

@@ -3,14 +3,7 @@
 from rehearsal.models.work import memory_work
 from rehearsal.simulator.lowering.unfold import unfold
 from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import (
-    Body,
-    Message,
-    Op,
-    Repeat,
-    Role,
-    Workload,
-)
+from rehearsal.simulator.primitives.workload import Body, Message, Op, Repeat, Role, Workload
 
 KERNEL = memory_work("kernel", 1.0)
 FOLDED = (Role(0, 0, 0, 4), Role(0, 1, 0, 4))
@@ -47,8 +40,7 @@ def test_kernels_are_run_by_every_rank_for_itself():
 
 def test_messages_join_the_ranks_of_their_axis():
     ranks = {
-        axis: [op.ranks for op in one_op(sum_over(axis))]
-        for axis in ("tensor", "data", "model")
+        axis: [op.ranks for op in one_op(sum_over(axis))] for axis in ("tensor", "data", "model")
     }
     assert ranks["tensor"] == [(0, 1), (2, 3)]
     assert ranks["data"] == [(0, 2), (1, 3)]

@@ -3,9 +3,7 @@
 import pytest
 
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective
 from rehearsal.topologies.profile_file import load_profile
 
 GIB = "1 GiB"
@@ -63,8 +61,7 @@ def test_small_messages_wait_for_a_library_on_links_without_a_fit():
 
 
 @pytest.mark.parametrize(
-    ("size", "microseconds"),
-    [("32 KiB", 69), ("128 KiB", 83), ("512 KiB", 111), ("2 MiB", 171)],
+    ("size", "microseconds"), [("32 KiB", 69), ("128 KiB", 83), ("512 KiB", 111), ("2 MiB", 171)]
 )
 def test_protocols_without_a_fit_take_what_nccl_expects(size, microseconds):
     """32 A100 on four nodes: stas00/ml-engineering, network/benchmarks/README.md.
@@ -81,8 +78,7 @@ def test_protocols_without_a_fit_take_what_nccl_expects(size, microseconds):
 
 
 @pytest.mark.parametrize(
-    ("device", "fabric", "per_node"),
-    [("tpu-v5e", "ici-v5e", 256), ("gb200", "nvlink-5", 72)],
+    ("device", "fabric", "per_node"), [("tpu-v5e", "ici-v5e", 256), ("gb200", "nvlink-5", 72)]
 )
 def test_all_hosts_of_a_slice_or_rack_copy_for_tcp(device, fabric, per_node):
     network = {"link": "ethernet-200", "adapters_per_node": per_node // 4}
@@ -100,9 +96,7 @@ def test_all_hosts_of_a_slice_or_rack_copy_for_tcp(device, fabric, per_node):
     assert time < of_one_host / 8
 
 
-@pytest.mark.parametrize(
-    ("device", "ranks", "hops"), [("tpu-v5e", 256, 16), ("tpu-v5p", 4096, 24)]
-)
+@pytest.mark.parametrize(("device", "ranks", "hops"), [("tpu-v5e", 256, 16), ("tpu-v5p", 4096, 24)])
 def test_a_torus_has_rings_along_all_its_axes_at_once(device, ranks, hops):
     """jax-ml/scaling-book, sharding.md: 1 us for each of half the hops of all axes."""
     cluster = {"device": device, "devices_per_node": ranks}
@@ -128,12 +122,8 @@ def test_switches_of_a_rack_add_as_fast_as_measured():
     assert result.busbw == pytest.approx(937e9, rel=0.1)  # fitted on four GPUs
 
 
-@pytest.mark.parametrize(
-    ("racks", "milliseconds"), [(1, 3.109), (2, 3.574), (20, 9.806)]
-)
-def test_racks_whose_switches_do_not_add_sum_a_gibibyte_as_measured(
-    racks, milliseconds
-):
+@pytest.mark.parametrize(("racks", "milliseconds"), [(1, 3.109), (2, 3.574), (20, 9.806)])
+def test_racks_whose_switches_do_not_add_sum_a_gibibyte_as_measured(racks, milliseconds):
     """coreweave/nccl-tests, README.md: NCCL_NVLS_ENABLE=0 on 72 to 1,440 GB200."""
     cluster = {"device": "gb200", "nodes": racks, "devices_per_node": 72}
     cluster["switch_sums"] = False
@@ -180,9 +170,7 @@ def test_a_group_on_a_mesh_has_the_cables_between_its_ranks(ranks, cables):
 @pytest.mark.parametrize(
     ("nodes", "per_node", "rate"), [(2, 8, 1.2e9), (4, 8, 1.2e9), (4, 1, 2.94e9)]
 )
-def test_nccl_over_tcp_gets_less_than_a_link_from_several_devices_a_node(
-    nodes, per_node, rate
-):
+def test_nccl_over_tcp_gets_less_than_a_link_from_several_devices_a_node(nodes, per_node, rate):
     """byteps-v100: Horovod's VGG-16 of 553 MB on 32 V100 takes 677 ms more than on 8.
 
     One device a node gets all that a link carries (NVIDIA/nccl#209).

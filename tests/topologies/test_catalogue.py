@@ -245,9 +245,7 @@ def test_unknown_device_offers_the_nearest():
 def test_unknown_link_without_a_near_name():
     with pytest.raises(UnknownName) as error:
         link("tachyons")
-    assert str(error.value) == (
-        "unknown link 'tachyons'; 'simulate list links' lists them all"
-    )
+    assert str(error.value) == ("unknown link 'tachyons'; 'simulate list links' lists them all")
 
 
 @pytest.mark.parametrize("name", ["", ".", "../links/qpi", "/etc/passwd"])

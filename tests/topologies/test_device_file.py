@@ -115,9 +115,7 @@ def test_a_sheet_needs_no_profile_and_no_source(tmp_path):
 def test_a_fault_has_its_place_in_the_sheet(faults_of, right, wrong, place, words):
     assert right in SHEET
     told = faults_of(SHEET.replace(right, wrong, 1))
-    assert any(
-        line.startswith(f"my-gpu.toml:{place}") and words in line for line in told
-    ), told
+    assert any(line.startswith(f"my-gpu.toml:{place}") and words in line for line in told), told
 
 
 def test_all_faults_are_told_at_once(faults_of):

@@ -11,9 +11,7 @@ from rehearsal.calibration.fitting.kernels import PUBLISHED
 from rehearsal.calibration.fitting.microbenchmarks.__main__ import main
 from rehearsal.calibration.fitting.microbenchmarks.kernels import gemms
 from rehearsal.calibration.fitting.microbenchmarks.problem import fit, read_rows
-from rehearsal.calibration.fitting.microbenchmarks.training_kernels import (
-    training_kernels,
-)
+from rehearsal.calibration.fitting.microbenchmarks.training_kernels import training_kernels
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share, matrix_work
 from rehearsal.simulator.pricing.kernels import Achieved, formula_time

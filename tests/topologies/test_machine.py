@@ -31,9 +31,7 @@ GRAPHS = [
 
 def machine_of(node=NODES[4], graph=GRAPHS[0], **options):
     family, devices, adapters, parameters = node
-    inside = build_node(
-        family, devices=devices, adapters=adapters, **ENDS, **parameters
-    )
+    inside = build_node(family, devices=devices, adapters=adapters, **ENDS, **parameters)
     bandwidth = max(adapters, 1) * ENDS["adapter_bandwidth"]
     network = build(graph[0], **graph[1], bandwidth=bandwidth, latency=1.0)
     return Machine(wiring=Wiring(network=network), node=inside, **options)
@@ -82,10 +80,7 @@ def test_a_route_is_its_stretches_and_its_latency_their_sum(machine, drawn):
     pairs = [(a % ends, b % ends) for a, b in drawn]
     found = machine.routes(pairs)
     latency = np.concatenate(
-        [
-            machine.wiring.network.latency,
-            np.tile(machine.node.network.latency, machine.num_nodes),
-        ]
+        [machine.wiring.network.latency, np.tile(machine.node.network.latency, machine.num_nodes)]
     )
     for pair, (a, b) in enumerate(pairs):
         links, fractions = found.of(pair)
@@ -140,10 +135,7 @@ def test_one_node_alone_has_no_network():
     assert machine.num_endpoints == 8
     assert np.array_equal(node.network.bandwidth, machine.bandwidth)
     assert machine.routes([(0, 4)]).latency.tolist() == [2.0]
-    assert (
-        machine.describe()
-        == "1 node of a hybrid-cube-mesh of 8 devices, 4 NICs\none node"
-    )
+    assert machine.describe() == "1 node of a hybrid-cube-mesh of 8 devices, 4 NICs\none node"
 
 
 def test_figures_and_text_are_those_of_the_network():

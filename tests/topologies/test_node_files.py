@@ -51,10 +51,7 @@ def commented(text):
         (lambda text: text.expandtabs(8), "utf-8"),
         (lambda text: "\x1b[4m" + text.replace("ID\n", "ID\x1b[0m\n"), "utf-8"),
         (lambda text: "[4m" + text.replace("ID\n", "ID[0m\n"), "utf-8"),
-        (
-            lambda text: "me@gpu-1:~$ nvidia-smi topo -m\n" + text + "me@gpu-1:~$",
-            "utf-8",
-        ),
+        (lambda text: "me@gpu-1:~$ nvidia-smi topo -m\n" + text + "me@gpu-1:~$", "utf-8"),
         (lambda text: f"```\n{text}```\n", "utf-8"),
         (commented, "utf-8"),
         (lambda text: text + text, "utf-8"),
@@ -65,9 +62,7 @@ def test_a_table_reads_as_people_save_it(tmp_path, change, encoding):
     assert (plain.devices, plain.adapters) == (4, 2)
     assert plain.nvlinks[0] == (0, 4, 0, 0)
     # NVLink hides the distance of a pair over PCIe; its adapter shows it.
-    assert [DISTANCES[d] for d in plain.distance[0]] == [
-        *("X", "PIX", "SYS", "SYS", "PIX", "SYS")
-    ]
+    assert [DISTANCES[d] for d in plain.distance[0]] == [*("X", "PIX", "SYS", "SYS", "PIX", "SYS")]
     assert read_node(saved(tmp_path, change(PAIRS), encoding)) == plain
 
 
@@ -101,11 +96,7 @@ def test_xml_of_nccl(tmp_path):
     node = read_node(saved(tmp_path, nccl(8, to_switches)))
     assert (node.devices, node.adapters, node.speed) == (8, 8, 25e9)
     assert node.nvlinks[3] == (12, 12, 12, 0, 12, 12, 12, 12)
-    assert [DISTANCES[d] for d in node.distance[0][8:13]] == [
-        "PIX",
-        *["PHB"] * 3,
-        "SYS",
-    ]
+    assert [DISTANCES[d] for d in node.distance[0][8:13]] == ["PIX", *["PHB"] * 3, "SYS"]
     pairs = read_node(saved(tmp_path, nccl(4, to_neighbour)))
     assert pairs.nvlinks == read_node(saved(tmp_path, PAIRS)).nvlinks
 
@@ -127,9 +118,7 @@ def test_devices_reach_others_and_the_nearest_adapter(tmp_path):
 
 def test_a_cube_mesh_is_that_of_the_catalogue(tmp_path):
     rates = {"adapter_bandwidth": 12.0, "bandwidth": 150.0, "latency": 0.0}
-    known = build_node(
-        "hybrid-cube-mesh", devices=8, adapters=4, pcie_bandwidth=16.0, **rates
-    )
+    known = build_node("hybrid-cube-mesh", devices=8, adapters=4, pcie_bandwidth=16.0, **rates)
 
     def joined(node):
         network, table = node.network, np.zeros((8, 8))

@@ -29,9 +29,7 @@ WRONG = {
 @pytest.fixture(scope="module")
 def text():
     """The measured profile with few points."""
-    return re.sub(
-        r"(?s)(= \[\n  \[[^\n]*\n)(?:  \[[^\n]*\n)+", r"\1", MEASURED.read_text()
-    )
+    return re.sub(r"(?s)(= \[\n  \[[^\n]*\n)(?:  \[[^\n]*\n)+", r"\1", MEASURED.read_text())
 
 
 def plan_on(path):
@@ -51,9 +49,7 @@ def test_unknown_keys(tmp_path, text, key):
 def test_a_later_format_is_refused(tmp_path, text):
     path = tmp_path / "machine.toml"
     path.write_text(f"format = 2\n{text}")
-    with pytest.raises(
-        UnknownProfileError, match="version 2; this release reads version 1"
-    ):
+    with pytest.raises(UnknownProfileError, match="version 2; this release reads version 1"):
         load_profile(str(path))
 
 
@@ -68,25 +64,15 @@ def test_profiles_have_known_keys_only():
 @pytest.mark.parametrize(
     ("right", "wrong", "message"),
     [
-        (
-            "is_complete = true",
-            'format = "1"',
-            "format: expected an integer.* without quotes",
-        ),
+        ("is_complete = true", 'format = "1"', "format: expected an integer.* without quotes"),
         ("num_units = 1", 'num_units = "1"', "device.num_units: .* 1 without quotes"),
-        (
-            "is_complete = true",
-            'blocking = "false"',
-            "blocking: expected true or false",
-        ),
+        ("is_complete = true", 'blocking = "false"', "blocking: expected true or false"),
         ("is_complete = true", 'algorithms = "ring"', "algorithms: expected an array"),
         ('host_step = "0 s"', 'host_step = "5"', "constants.host_step: .*'5 us'"),
         ('host_step = "0 s"', "host_step = 5", "constants.host_step: .*'5 us'"),
     ],
 )
-def test_a_wrong_value_is_reported_with_key_and_line(
-    tmp_path, text, right, wrong, message
-):
+def test_a_wrong_value_is_reported_with_key_and_line(tmp_path, text, right, wrong, message):
     line = text.splitlines().index(right) + 1
     path = tmp_path / "machine.toml"
     path.write_text(text.replace(right, wrong))
@@ -106,8 +92,6 @@ def test_plain_numbers_may_be_quoted_or_not(tmp_path):
     for number in ("0.5", '"0.5"'):
         path = tmp_path / "mine.toml"
         error = f"[error]\nfamilies = []\nlow = 0\nhigh = {number}"
-        path.write_text(
-            f'base = "h100"\nbasis = ""\nconstants.in_step = {number}\n{error}'
-        )
+        path.write_text(f'base = "h100"\nbasis = ""\nconstants.in_step = {number}\n{error}')
         profile = load_profile(str(path))
         assert (profile.in_step, profile.error.high) == (0.5, 0.5)

@@ -38,8 +38,7 @@ def cases():
         if not row.is_in_switch
         for num_ranks in range(2, WORLD + 1)
         for options in options_of(row, num_ranks)
-        if not row.allows(num_ranks, options)
-        and row.num_participants(num_ranks, options) <= WORLD
+        if not row.allows(num_ranks, options) and row.num_participants(num_ranks, options) <= WORLD
     ]
 
 

@@ -5,16 +5,7 @@ from random import Random
 from small_plans import GPT, LLAMA, MIXTURE, MLP, plan_of
 
 SIZES = [2, 4, 4, 4, 6, 8, 8, 8]
-SCHEDULES = [
-    "gpipe",
-    "1f1b",
-    "interleaved",
-    "zb-h1",
-    "zb-h2",
-    "zb-auto",
-    "zb-v",
-    "dualpipe",
-]
+SCHEDULES = ["gpipe", "1f1b", "interleaved", "zb-h1", "zb-h2", "zb-auto", "zb-v", "dualpipe"]
 
 TOKENS = {"layers": 2, "hidden": 32, "heads": 4, "sequence_length": 8, "vocabulary": 64}
 NETWORKS = [
@@ -22,13 +13,7 @@ NETWORKS = [
     {"name": "alexnet", "image": 63, "thinning": 16},
     {"name": "vgg11", "image": 32, "thinning": 16},
     {"name": "resnet18", "image": 32, "thinning": 16},
-    {
-        "family": "lstm",
-        "layers": 2,
-        "hidden": 16,
-        "sequence_length": 6,
-        "vocabulary": 40,
-    },
+    {"family": "lstm", "layers": 2, "hidden": 16, "sequence_length": 6, "vocabulary": 40},
     {"name": "bert-base", **TOKENS},
     {"name": "gpt2", **TOKENS},
 ]
@@ -99,9 +84,7 @@ def _keys(random, text):
         keys |= _tokens(random, text, tensor, context)
     replicas = data * context
     if text is MIXTURE and random.random() < 0.7:
-        keys["parallelism.expert"] = random.choice(
-            [n for n in (1, 2, 4) if replicas % n == 0]
-        )
+        keys["parallelism.expert"] = random.choice([n for n in (1, 2, 4) if replicas % n == 0])
     if replicas > 1:
         keys |= _states(random, replicas, pipeline, has_experts=text is MIXTURE)
     return keys

@@ -18,45 +18,24 @@ from small_plans import MLP, Worlds, plan_of  # noqa: E402
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build, example_batch, loss  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.beside import Beside  # noqa: E402
-from rehearsal.calibration.torch_engine.apart.copies import (  # noqa: E402
-    Copies,
-    connect_copies,
-)
-from rehearsal.calibration.torch_engine.apart.division import (  # noqa: E402
-    division_of,
-)
-from rehearsal.calibration.torch_engine.apart.layer_means import (  # noqa: E402
-    LayerMeans,
-)
-from rehearsal.calibration.torch_engine.apart.plans import (  # noqa: E402
-    as_processes,
-    devices_each,
-    own_plan,
-)
-from rehearsal.calibration.torch_engine.apart.states import (  # noqa: E402
-    joined,
-    part_of,
-)
-from rehearsal.calibration.torch_engine.apart.threads import (  # noqa: E402
-    SharedWeights,
-)
+from rehearsal.calibration.torch_engine.apart.copies import Copies, connect_copies  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.division import division_of  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.layer_means import LayerMeans  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.plans import as_processes, devices_each, own_plan  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.states import joined, part_of  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.threads import SharedWeights  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.timing import unlike_periods  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
 from rehearsal.calibration.torch_engine.groups import Groups  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # noqa: E402
-    num_processes,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
 from rehearsal.simulator.errors import PlanError  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
-from tests.oracles.single_process import (  # noqa: E402
-    deviation,
-    named_values,
-)
+from tests.oracles.single_process import deviation, named_values  # noqa: E402
 
 ROUNDING = 5e-6
 WARM_UP = 2  # steps at least, in which torch settles its buckets
@@ -253,12 +232,7 @@ THREE_NODES = {
 THREE = {"cluster__devices_per_node": 3, "batch__global": 18}
 PLAIN = {**THREE, "training__optimizer": "sgd"}
 LENET = {"model__name": "lenet-5", "model__family": None, "model__widths": None}
-ADAM = {
-    "server_device": "xeon-e5-2670",
-    "dedicated_servers": True,
-    "servers": 1,
-    "copies": 1,
-}
+ADAM = {"server_device": "xeon-e5-2670", "dedicated_servers": True, "servers": 1, "copies": 1}
 CASES = {
     "local-sgd": ({"period": 2}, {}, mean),
     "local-sgd, by layer": ({"period": 2, "by_layer": True}, {}, mean),
@@ -267,19 +241,11 @@ CASES = {
         {},
         outer_steps_by_layer(),
     ),
-    "local-sgd, post-local": (
-        {"period": 2, "synchronous_share": 0.3333},
-        {},
-        post_local,
-    ),
+    "local-sgd, post-local": ({"period": 2, "synchronous_share": 0.3333}, {}, post_local),
     "local-sgd, pairs": ({"groups": 2, "global_period": 2}, FOUR, mean_of_pairs),
     "diloco": ({"period": 2, "fragments": 2}, {}, outer_steps()),
     "local-sgd, two devices": ({"period": 2, "workers": 2}, FOUR, mean),
-    "diloco, two devices": (
-        {"period": 2, "workers": 2, "fragments": 2},
-        FOUR,
-        outer_steps(),
-    ),
+    "diloco, two devices": ({"period": 2, "workers": 2, "fragments": 2}, FOUR, outer_steps()),
     "gossip, wheel": (
         {"neighbors": "wheel"},
         {"cluster__devices_per_node": 5, "batch__global": 20},
@@ -356,9 +322,7 @@ def replayed(plan, exchange):
     for step in range(PERIODS * plan.synchronization.cycle_steps):
         batch = example_batch(model, plan.batch.global_, seed=step)
         inputs, targets = (values.chunk(count * portions) for values in batch)
-        for worker, (network, optimizer) in enumerate(
-            zip(networks, optimizers, strict=True)
-        ):
+        for worker, (network, optimizer) in enumerate(zip(networks, optimizers, strict=True)):
             optimizer.zero_grad()
             for n in range(worker * portions, (worker + 1) * portions):
                 (wanted(network(inputs[n]), targets[n]) / portions).backward()
@@ -463,9 +427,7 @@ def mixed(member, plan):
 
 def test_exchanges_beside_the_steps_keep_the_mean_and_bring_workers_together(worlds):
     plan = plan_apart("gossip", {"exchange": "ad-psgd"}, FOUR)
-    before, after = map(
-        torch.stack, zip(*worlds.run(partial(mixed, plan=plan), 4), strict=True)
-    )
+    before, after = map(torch.stack, zip(*worlds.run(partial(mixed, plan=plan), 4), strict=True))
     assert torch.allclose(before.mean(0), after.mean(0))
     assert (after.std(0) < before.std(0)).all()
 

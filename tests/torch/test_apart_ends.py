@@ -13,30 +13,15 @@ torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
 from small_plans import MLP, Worlds, plan_of  # noqa: E402
 
-from rehearsal.calibration.torch_engine.apart.checkpoint import (  # noqa: E402
-    FORMAT,
-    Checkpoint,
-    load,
-    save,
-)
-from rehearsal.calibration.torch_engine.apart.coordinator import (  # noqa: E402
-    Coordinator,
-)
+from rehearsal.calibration.torch_engine.apart.checkpoint import FORMAT, Checkpoint, load, save  # noqa: E402
+from rehearsal.calibration.torch_engine.apart.coordinator import Coordinator  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.plans import own_plan, spared  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
-from rehearsal.calibration.torch_engine.errors import (  # noqa: E402
-    RankError,
-    UnrunnableError,
-)
+from rehearsal.calibration.torch_engine.errors import RankError, UnrunnableError  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # noqa: E402
-    num_processes,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.failures import Death  # noqa: E402
-from rehearsal.calibration.torch_engine.processes.slots import (  # noqa: E402
-    host_slots,
-    slots,
-)
+from rehearsal.calibration.torch_engine.processes.slots import host_slots, slots  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
 from rehearsal.calibration.torch_engine.running import Options, run  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
@@ -167,9 +152,7 @@ def test_a_checkpoint_without_states_of_optimizers_is_read(tmp_path):
         ({"format": FORMAT, "steps": 1, "states/adam": 1}, "not a checkpoint file"),
     ],
 )
-def test_what_is_no_checkpoint_of_a_plan_is_refused_in_a_sentence(
-    tmp_path, content, said
-):
+def test_what_is_no_checkpoint_of_a_plan_is_refused_in_a_sentence(tmp_path, content, said):
     path = tmp_path / "learnt.npz"
     if isinstance(content, bytes):
         path.write_bytes(content)

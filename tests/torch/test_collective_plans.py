@@ -13,9 +13,7 @@ from small_plans import Worlds  # noqa: E402
 
 from rehearsal.calibration.nccl_tests.log import read_log  # noqa: E402
 from rehearsal.calibration.torch_engine.collective_benchmark import rank  # noqa: E402
-from rehearsal.calibration.torch_engine.collective_benchmark.running import (  # noqa: E402
-    run_collective,
-)
+from rehearsal.calibration.torch_engine.collective_benchmark.running import run_collective  # noqa: E402
 from rehearsal.calibration.torch_engine.collective_benchmark.task import (  # noqa: E402
     NATIVE,
     Benchmark,
@@ -24,9 +22,7 @@ from rehearsal.calibration.torch_engine.collective_benchmark.task import (  # no
 from rehearsal.simulator.cli.real import validate  # noqa: E402
 from rehearsal.simulator.cost_models.collectives.options import DEFAULTS  # noqa: E402
 from rehearsal.simulator.errors import Infeasible, PlanError  # noqa: E402
-from rehearsal.simulator.prediction.collective_benchmark.plan import (  # noqa: E402
-    CollectivePlan,
-)
+from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan  # noqa: E402
 from tests.torch.nccl_rules import observed  # noqa: E402
 from tests.torch.nccl_rules.placement import GPU  # noqa: E402
 from tests.torch.nccl_rules.replay import violations_in  # noqa: E402

@@ -11,10 +11,7 @@ from small_plans import GPT, MLP, Worlds, plan_of  # noqa: E402
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.plans import own_plan  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
-from rehearsal.calibration.torch_engine.compression.codecs import (  # noqa: E402
-    ErrorFeedback,
-    ScaledSign,
-)
+from rehearsal.calibration.torch_engine.compression.codecs import ErrorFeedback, ScaledSign  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.reductions import Pending  # noqa: E402
 from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgd  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
@@ -99,9 +96,7 @@ def test_nodes_reduce_first_and_compress_shards(worlds, method):
         ("sign", {}, {"parallelism__zero": 1, "parallelism__overlap_gather": False}),
     ],
 )
-def test_replicas_stay_identical_and_send_what_is_predicted(
-    worlds, method, keys, changes
-):
+def test_replicas_stay_identical_and_send_what_is_predicted(worlds, method, keys, changes):
     one, other = run(worlds, compressed(method, GPT, keys, model__layers=1, **changes))
     assert deviation(one.trained, other.trained) == 0
 
@@ -111,9 +106,7 @@ def test_a_worker_compresses_what_it_pushes(worlds, method):
     keys = {"scheme": "downpour"}
     plan = compressed(method, keys=keys, cluster__devices_per_node=1, batch__global=8)
     refuse(plan)
-    task = assign(
-        prepare(own_plan(plan)), warm_up=STEPS - 2, steps=1, keeps_parameters=True
-    )
+    task = assign(prepare(own_plan(plan)), warm_up=STEPS - 2, steps=1, keeps_parameters=True)
     reports = worlds.run(partial(train_apart, task, plan), 2)
     assert_learns(reports[:1], compressed_training.trained(plan, STEPS), method)
     assert not Comparison("", simulate(plan), measured_of(plan, 2, reports)).unequal

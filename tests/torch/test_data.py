@@ -130,9 +130,7 @@ def test_images_are_read_with_pillow(tmp_path):
     assert np.array_equal(inputs[:, 0], pixels[names[:4]].astype(np.float32) / 255)
     assert samples.targets(range(4)).tolist() == [name % 2 for name in names[:4]]
     image.fromarray(pixels[0][:16]).save(tmp_path / "1" / "small.png")
-    with pytest.raises(
-        PlanError, match="has shape 1 x 16 x 32; the model expects 1 x 32 x 32"
-    ):
+    with pytest.raises(PlanError, match="has shape 1 x 16 x 32; the model expects 1 x 32 x 32"):
         samples_of(tmp_path, plan.build_model(), 9, 1, 0)
 
 
@@ -150,29 +148,18 @@ def test_what_does_not_fit_is_said(tokens, tmp_path):
     for plan, path, words in [
         (GPT, tmp_path / "none", "does not exist"),
         (GPT, tmp_path, "is a directory; .* needs a single token file"),
-        (
-            MLP,
-            tokens,
-            "is a file; .* needs a directory with one subdirectory per class",
-        ),
+        (MLP, tokens, "is a file; .* needs a directory with one subdirectory per class"),
         (
             GPT,
             short,
-            (
-                "has 7 samples, but a global batch needs 8 samples of 8 tokens .at"
-                " least 65"
-            ),
+            ("has 7 samples, but a global batch needs 8 samples of 8 tokens .at least 65"),
         ),
         (GPT, high, "is 64, but the vocabulary has 64 entries"),
         (GPT, text, "has 2 dimensions and dtype float64"),
         (MLP, folder, "has class index 10, but the model has 10 classes"),
         (MLP, broken, "0.npy: .*; remove the file"),
         (MLP, wrong, "has shape 15; the model expects 16"),
-        (
-            MLP,
-            vectors(tmp_path / "few", 2, 1),
-            "has 2 samples, but a global batch needs 16",
-        ),
+        (MLP, vectors(tmp_path / "few", 2, 1), "has 2 samples, but a global batch needs 16"),
     ]:
         with pytest.raises(PlanError, match=words):
             chosen(plan_of(plan), path)

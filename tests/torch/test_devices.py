@@ -111,9 +111,7 @@ def test_a_kernel_is_timed_behind_a_delay_without_the_host(calls):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_attention_kernels_accept_their_arguments(calls, dtype):
     """Torch's meta kernels check the schemas: FlashAttention's, and the fp32 one's."""
-    heads = tuple(
-        torch.empty(2, 3, tokens, 8, dtype=dtype, device="meta") for tokens in (5, 7, 7)
-    )
+    heads = tuple(torch.empty(2, 3, tokens, 8, dtype=dtype, device="meta") for tokens in (5, 7, 7))
     settings = {"is_causal": False, "scale": 0.5}
     attended = Cuda().attention(heads, **settings)
     assert (attended.output.shape, attended.lse.shape) == ((2, 3, 5, 8), (2, 3, 5))
@@ -128,9 +126,7 @@ def test_background_work_follows_the_current_stream(calls, monkeypatch):
 
     monkeypatch.setattr(devices, "Future", future)
     tensor = SimpleNamespace(device="cuda:0", record_stream=lambda _: None)
-    assert (
-        Cuda().in_background(lambda: calls.append(("work",)), tensor).wait() is tensor
-    )
+    assert Cuda().in_background(lambda: calls.append(("work",)), tensor).wait() is tensor
     order = "Stream current_stream Stream.wait_stream stream work"
     assert [call[0] for call in calls] == order.split()
 

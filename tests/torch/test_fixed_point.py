@@ -11,11 +11,7 @@ from small_plans import FIXED_POINT, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import build, loss  # noqa: E402
-from rehearsal.calibration.torch_engine.fixed_point import (  # noqa: E402
-    FixedPoint,
-    round_passes,
-    round_updates,
-)
+from rehearsal.calibration.torch_engine.fixed_point import FixedPoint, round_passes, round_updates  # noqa: E402
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
 from rehearsal.calibration.torch_engine.training import train  # noqa: E402

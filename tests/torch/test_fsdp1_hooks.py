@@ -52,9 +52,7 @@ def two_ranks():
     ("is_frozen", "is_reentrant", "live"),
     [(True, True, 2 * BLOCKS - 1), (True, False, 0), (False, True, 0)],
 )
-def test_inputs_and_their_gradients_at_the_end_of_backward(
-    is_frozen, is_reentrant, live
-):
+def test_inputs_and_their_gradients_at_the_end_of_backward(is_frozen, is_reentrant, live):
     module = Blocks(is_frozen, is_reentrant)
     policy, cpu = ModuleWrapPolicy({nn.Linear}), torch.device("cpu")
     sharded = FullyShardedDataParallel(module, auto_wrap_policy=policy, device_id=cpu)

@@ -55,14 +55,10 @@ def predicted(ranks, keys):
 
 def shard_and_train(rank, ranks, keys, path):
     """Train a perceptron for a step, and write what the first rank sends."""
-    dist.init_process_group(
-        "gloo", init_method=f"file://{path}/store", rank=rank, world_size=ranks
-    )
+    dist.init_process_group("gloo", init_method=f"file://{path}/store", rank=rank, world_size=ranks)
     shard = keys["shard"]
     lengths = (ranks // shard, shard) if shard < ranks else (ranks,)
-    mesh = init_device_mesh(
-        "cpu", lengths, mesh_dim_names=("copies", "shard")[-len(lengths) :]
-    )
+    mesh = init_device_mesh("cpu", lengths, mesh_dim_names=("copies", "shard")[-len(lengths) :])
     sizes = pairwise(WIDTHS)
     layers = [nn.Sequential(nn.Linear(*size), nn.ReLU()) for size in sizes]
     model = nn.Sequential(*layers)
@@ -112,15 +108,11 @@ def counted(name, call, calls):
         (2, 2, True, [{"match": "fc2", "zero": 0}, {"match": "fc3", "zero": 0}]),
     ],
 )
-def test_fsdp_sends_what_was_predicted_in_that_order(
-    tmp_path, ranks, shard, reshard, rules
-):
+def test_fsdp_sends_what_was_predicted_in_that_order(tmp_path, ranks, shard, reshard, rules):
     """Sums of what is not divided are left out: a plan says when, torch does not."""
     keys = {"shard": shard, "reshard": reshard, "layers": rules}
     arguments = (ranks, keys, tmp_path)
-    mp.start_processes(
-        shard_and_train, arguments, nprocs=ranks, start_method="forkserver"
-    )
+    mp.start_processes(shard_and_train, arguments, nprocs=ranks, start_method="forkserver")
     lines = (tmp_path / "calls").read_text("utf-8").splitlines()
     sent = [(name, float(size)) for name, size in map(str.split, lines)]
     wanted = predicted(ranks, keys)

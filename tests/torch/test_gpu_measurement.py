@@ -56,16 +56,11 @@ def train_on_a_spy(task, member):
 
 def test_times_and_peaks_come_from_the_device():
     plan = plan_of(
-        MLP,
-        cluster__device="h100",
-        cluster__devices_per_node=1,
-        training__precision="tf32",
+        MLP, cluster__device="h100", cluster__devices_per_node=1, training__precision="tf32"
     )
     task = assign(prepare(plan), warm_up=1, steps=2)
     ((own, calls),) = launch(partial(train_on_a_spy, task), 1)
-    order = (
-        "select tf32 reset_peak_memory synchronize timed synchronize timed peak_memory"
-    )
+    order = "select tf32 reset_peak_memory synchronize timed synchronize timed peak_memory"
     assert [call[0] for call in calls[:8]] == order.split()
     assert calls[1][1] == {"enabled": True}
     measured = measured_of(plan, 1, [own])

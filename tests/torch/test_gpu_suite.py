@@ -26,10 +26,7 @@ from rehearsal.calibration.machine.link_fitting import (  # noqa: E402
     fitted,
     fitted_tables,
 )
-from rehearsal.calibration.machine.links import (  # noqa: E402
-    Group,
-    Row,
-)
+from rehearsal.calibration.machine.links import Group, Row  # noqa: E402
 from rehearsal.calibration.machine.operator_timing import Measured  # noqa: E402
 from rehearsal.calibration.machine.shapes import GRIDS  # noqa: E402
 from rehearsal.calibration.machine.split_runs import built_in_plans  # noqa: E402
@@ -42,9 +39,7 @@ from rehearsal.simulator.cli.commands import cli  # noqa: E402
 from rehearsal.simulator.planning.plan import Plan  # noqa: E402
 from rehearsal.simulator.planning.text.dumping import to_toml  # noqa: E402
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan  # noqa: E402
-from rehearsal.simulator.prediction.collective_benchmark.result import (  # noqa: E402
-    predict_collective,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import predict_collective  # noqa: E402
 from rehearsal.simulator.pricing.measured_kernels import measured_time  # noqa: E402
 from rehearsal.topologies.kernels import Point  # noqa: E402
 from rehearsal.topologies.profile_file import load_profile  # noqa: E402
@@ -54,9 +49,7 @@ pytestmark = [
     pytest.mark.xdist_group("gpu suite"),  # one worker prepares for all
     pytest.mark.timeout(BUDGET),
 ]
-needs_gpu = pytest.mark.skipif(
-    not torch.cuda.is_available(), reason="torch sees no NVIDIA GPU"
-)
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="torch sees no NVIDIA GPU")
 QUICK = Clock(repetitions=3, most=0.001)
 GPT = {
     "family": "gpt",

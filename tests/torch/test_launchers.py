@@ -24,10 +24,7 @@ from worlds import launch
 from rehearsal.calibration.torch_engine.apart.lines import make_line
 from rehearsal.calibration.torch_engine.errors import UnrunnableError
 from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.calibration.torch_engine.launched_runs import (
-    rank_order,
-    require_shared_files,
-)
+from rehearsal.calibration.torch_engine.launched_runs import rank_order, require_shared_files
 from rehearsal.calibration.torch_engine.processes.launch import launch_of
 from rehearsal.calibration.torch_engine.processes.world import Limits
 from rehearsal.simulator.planning.plan import Plan
@@ -141,10 +138,7 @@ def outputs_of(commands):
     common = {**os.environ, "PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo"}
     started = [
         subprocess.Popen(
-            [sys.executable, *words],
-            env=common | own,
-            stdout=subprocess.PIPE,
-            text=True,
+            [sys.executable, *words], env=common | own, stdout=subprocess.PIPE, text=True
         )
         for words, own in commands
     ]
@@ -159,11 +153,7 @@ def outputs_of(commands):
 
 def torchrun(processes, *words):
     """Commands for two nodes."""
-    job = [
-        "--nnodes=2",
-        f"--nproc-per-node={processes}",
-        f"--master-port={free_port()}",
-    ]
+    job = ["--nnodes=2", f"--nproc-per-node={processes}", f"--master-port={free_port()}"]
     agent = ["-m", "torch.distributed.run", *job, "--master-addr=127.0.0.1"]
     return [([*agent, f"--node-rank={node}", *words], {}) for node in range(2)]
 

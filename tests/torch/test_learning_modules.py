@@ -17,9 +17,7 @@ def problem():
     targets = torch.arange(256) % 2
     inputs = torch.randn(256, 4, generator=generator) + 2.0 * targets[:, None]
     torch.manual_seed(0)
-    module = torch.nn.Sequential(
-        torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 2)
-    )
+    module = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Tanh(), torch.nn.Linear(8, 2))
     return ModuleProblem(module, inputs, targets, rate=0.5, target=0.2, name="clouds")
 
 

@@ -24,20 +24,13 @@ from tests.oracles.single_process import named_values  # noqa: E402
 FP16 = {"training__precision": "fp16"}
 BF16 = {"training__precision": "bf16", "cluster__device": "a100"}
 WIDE = {"training__gradient_precision": "fp32", "synchronization__bucket": "10 kB"}
-AUTOCAST = {
-    **WIDE,
-    "training__parameter_precision": "fp32",
-    "training__autocast": True,
-}
+AUTOCAST = {**WIDE, "training__parameter_precision": "fp32", "training__autocast": True}
 TP = {"parallelism__tensor": 2}
 PP = {"parallelism__pipeline": 2}
 CASES = {
     "DDP": (GPT, FP16),
     "fp32 gradients": (GPT, FP16 | WIDE),
-    "fp32 gradients, split backward": (
-        GPT,
-        FP16 | WIDE | PP | {"parallelism__schedule": "zb-h1"},
-    ),
+    "fp32 gradients, split backward": (GPT, FP16 | WIDE | PP | {"parallelism__schedule": "zb-h1"}),
     "TP": (GPT, FP16 | TP),
     "ZeRO-1": (GPT, FP16 | WIDE | {"parallelism__zero": 1}),
     "ZeRO-2": (GPT, FP16 | WIDE | {"parallelism__zero": 2}),
@@ -132,9 +125,7 @@ def test_all_ranks_skip_a_step_that_overflows_on_one(text, changes, worlds):
 @pytest.mark.parametrize(("has_masters", "end"), [(True, 0.95), (False, 1.0)])
 def test_master_weights_keep_updates_that_bf16_rounds_away(has_masters, end):
     """100 updates of 0.05 x 0.01, each an eighth of bf16's spacing below 1."""
-    plan = plan_of(
-        MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters
-    )
+    plan = plan_of(MLP, **BF16, training__optimizer="sgd", training__master_weights=has_masters)
     weight = torch.nn.Parameter(torch.ones(4, dtype=torch.bfloat16))
     optimizer = make_optimizer(plan, [weight])
     for _ in range(100):

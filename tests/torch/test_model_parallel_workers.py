@@ -16,9 +16,7 @@ from rehearsal.calibration.modules import build  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.plans import own_plan  # noqa: E402
 from rehearsal.calibration.torch_engine.apart.training import train_apart  # noqa: E402
 from rehearsal.calibration.torch_engine.measurement import measured_of  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # noqa: E402
-    num_processes,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes  # noqa: E402
 from rehearsal.calibration.torch_engine.refusals import refuse  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
 from rehearsal.calibration.torch_engine.validation import Comparison  # noqa: E402
@@ -72,8 +70,7 @@ PULLED = {
 
 
 @pytest.mark.parametrize(
-    "case",
-    [pytest.param(n, marks=() if n == "downpour, tensor" else slow) for n in PULLED],
+    "case", [pytest.param(n, marks=() if n == "downpour, tensor" else slow) for n in PULLED]
 )
 def test_one_replica_and_its_servers_learn_like_one_process(worlds, case):
     model, scheme, mesh, keys = PULLED[case]
@@ -104,9 +101,7 @@ def test_sharded_diloco_workers_learn_like_whole_ones(worlds, model, mesh):
 
 
 @pytest.mark.parametrize(("payload", "bits"), [("int8", 8), ("int4", 4)])
-def test_an_integer_payload_has_the_size_and_the_error_of_its_bits(
-    worlds, payload, bits
-):
+def test_an_integer_payload_has_the_size_and_the_error_of_its_bits(worlds, payload, bits):
     """Each of two roundings is off by at most half a level of the largest delta."""
     plan = workers(MLP, 2, 1, "diloco", period=2)
     exact, _ = run(worlds, plan)

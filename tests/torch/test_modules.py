@@ -12,13 +12,7 @@ from rehearsal.models.catalogue import build as table  # noqa: E402
 from rehearsal.models.tensors import layer_tensors, tensors  # noqa: E402
 
 SAMPLES = 3
-DIMENSIONS = {
-    "layers": 2,
-    "hidden": 16,
-    "heads": 4,
-    "sequence_length": 8,
-    "vocabulary": 32,
-}
+DIMENSIONS = {"layers": 2, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
 GATED = DIMENSIONS | {"feed_forward": 24}
 LATENT = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
 CASES = {

@@ -18,13 +18,7 @@ from rehearsal.models.catalogue import build as table  # noqa: E402
 from rehearsal.models.operators import Split  # noqa: E402
 from rehearsal.models.wiring import INPUT, PREVIOUS  # noqa: E402
 
-DIMENSIONS = {
-    "layers": 3,
-    "hidden": 16,
-    "heads": 4,
-    "sequence_length": 8,
-    "vocabulary": 32,
-}
+DIMENSIONS = {"layers": 3, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 32}
 GATED = DIMENSIONS | {"feed_forward": 24}
 LATENT = {"kv_rank": 8, "plain_width": 4, "rotary_width": 2, "value_width": 6}
 CASES = {
@@ -94,9 +88,7 @@ def test_parts_in_a_row_are_the_network(model):
         materialise(part, "cpu", seed=5)
         values = part(values)
     expected = whole(inputs)
-    values, expected = (
-        each if isinstance(each, tuple) else (each,) for each in (values, expected)
-    )
+    values, expected = (each if isinstance(each, tuple) else (each,) for each in (values, expected))
     for one, other in zip(values, expected, strict=True):
         assert torch.equal(one, other)
 
@@ -145,9 +137,7 @@ def test_only_a_causal_network_hides_later_tokens(family, is_causal):
     changed = tokens.clone()
     changed[0, 7] = 31
     logits = [network(each) for each in (tokens, changed)]
-    before, after = (
-        (each[0] if isinstance(each, tuple) else each)[:, :7] for each in logits
-    )
+    before, after = ((each[0] if isinstance(each, tuple) else each)[:, :7] for each in logits)
     assert is_causal is torch.equal(before, after)
 
 

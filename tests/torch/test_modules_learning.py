@@ -13,13 +13,7 @@ from rehearsal.models.lstm import LstmShape, lstm  # noqa: E402
 from rehearsal.models.operators import Window  # noqa: E402
 from rehearsal.models.recommendation import Dlrm, dlrm  # noqa: E402
 
-TOKENS = {
-    "layers": 1,
-    "hidden": 16,
-    "heads": 4,
-    "sequence_length": 8,
-    "vocabulary": 16,
-}
+TOKENS = {"layers": 1, "hidden": 16, "heads": 4, "sequence_length": 8, "vocabulary": 16}
 SMALL_STACK = Stack(4, Window(5), Window(3))
 MODELS = {
     "mlp": lambda: table("mlp", {"widths": [8, 16, 4]}),
@@ -27,9 +21,7 @@ MODELS = {
     "gpt": lambda: table("gpt", TOKENS),
     "bert": lambda: table("bert", TOKENS),
     "llama": lambda: table("llama", TOKENS | {"feed_forward": 24}),
-    "experts": lambda: table(
-        "llama", TOKENS | {"feed_forward": 24, "experts": 4, "top_k": 2}
-    ),
+    "experts": lambda: table("llama", TOKENS | {"feed_forward": 24, "experts": 4, "top_k": 2}),
     "lenet": lenet5,
     "alexnet": lambda: table("alexnet", {"image": 64, "thinning": 16}),
     "vgg": lambda: table("vgg11", {"image": 32, "thinning": 16}),

@@ -13,16 +13,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 import torch.distributed as dist  # noqa: E402
-from small_plans import (  # noqa: E402
-    FIXED_POINT,
-    GPT,
-    LLAMA,
-    LOCALLY_CONNECTED,
-    MIXTURE,
-    MLP,
-    Worlds,
-    plan_of,
-)
+from small_plans import FIXED_POINT, GPT, LLAMA, LOCALLY_CONNECTED, MIXTURE, MLP, Worlds, plan_of  # noqa: E402
 
 from rehearsal.calibration.machine import links  # noqa: E402
 from rehearsal.calibration.machine.clock import Clock  # noqa: E402
@@ -86,9 +77,7 @@ PLANS = {
     "zero-2": layout(MLP, zero=2),
     "zero-3": layout(LLAMA, zero=3),
     "hybrid fsdp": layout(MLP, 4, zero=3, shard=2),
-    "zero-3 with a whole layer": layout(
-        LLAMA, zero=3, layers=[{"match": "embedding", "zero": 0}]
-    ),
+    "zero-3 with a whole layer": layout(LLAMA, zero=3, layers=[{"match": "embedding", "zero": 0}]),
     "ring attention": layout(GPT, context=2, context_method="ring"),
     "ring attention of 4": layout(LLAMA, 4, context=4, context_method="ring"),
     "all-gather attention": layout(LLAMA, context=2, context_method="all-gather"),
@@ -152,8 +141,7 @@ def worlds():
 
 
 @pytest.mark.parametrize(
-    "name",
-    [pytest.param(n, marks=() if n in QUICK else pytest.mark.slow) for n in PLANS],
+    "name", [pytest.param(n, marks=() if n in QUICK else pytest.mark.slow) for n in PLANS]
 )
 def test_a_plan_obeys_the_rules(worlds, name):
     checked = check(plan_named(name), worlds=worlds)
@@ -162,9 +150,7 @@ def test_a_plan_obeys_the_rules(worlds, name):
     # What --backend gloo refuses must be exactly what Gloo could not carry.
     plan = plan_named(name)
     is_relaxed = plan.synchronization.spec.is_relaxed
-    sender = point_to_point(
-        assign(prepare(own_plan(plan) if is_relaxed else plan)), plan
-    )
+    sender = point_to_point(assign(prepare(own_plan(plan) if is_relaxed else plan)), plan)
     assert bool(violations_in(checked.logs, "gloo")) == bool(sender)
     assert all(torch.tensor(checked.comparison.measured.losses).isfinite())
 
@@ -267,19 +253,11 @@ recv = partial(send, op="recv")
 BATCH = {"is_batched": True}
 LOGS = {
     "": [[send(0, 1), recv(1, 1)], [recv(0, 0), send(1, 0)], []],
-    "deadlock: both send first": [
-        [send(0, 1), recv(1, 1)],
-        [send(0, 0), recv(1, 0)],
-        [],
-    ],
+    "deadlock: both send first": [[send(0, 1), recv(1, 1)], [send(0, 0), recv(1, 0)], []],
     "deadlock: first uses form a cycle": [
         [send(0, (rank + 1) % 3), recv(1, (rank - 1) % 3)] for rank in range(3)
     ],
-    "deadlock: a first batch lacks a rank": [
-        [send(0, 1, **BATCH)],
-        [recv(0, 0, **BATCH)],
-        [],
-    ],
+    "deadlock: a first batch lacks a rank": [[send(0, 1, **BATCH)], [recv(0, 0, **BATCH)], []],
     "deadlock: a wait closes a cycle": [
         [send(0, 1), recv(1, 2), send(2, 1), Wait(2), recv(3, 2)],
         [recv(0, 0), send(1, 2), send(2, 2), Wait(2), recv(3, 0)],

@@ -33,9 +33,7 @@ source = { name = "measured", locator = "a test", how = "measured" }
 CONSTANTS = {
     **{f"{kind}_efficiency": 1 for kind in ("matrix", "attention", "memory")},
     **{f"{kind}_efficiency": 1 for kind in ("scores", "loss")},
-    **{
-        f"host_{kind}": 0 for kind in ("forward", "backward", "message", "pass", "step")
-    },
+    **{f"host_{kind}": 0 for kind in ("forward", "backward", "message", "pass", "step")},
     "kernel_time": 1e-6,
     "device_overhead": 0,
 }

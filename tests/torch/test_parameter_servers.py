@@ -13,10 +13,7 @@ from rehearsal import simulate  # noqa: E402
 from rehearsal.calibration.modules import Part, build  # noqa: E402
 from rehearsal.calibration.torch_engine.errors import RankError  # noqa: E402
 from rehearsal.calibration.torch_engine.parameter_servers.pieces import owners_of  # noqa: E402
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (  # noqa: E402
-    num_processes,
-    places_of,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes, places_of  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.slots import host_slots, slots  # noqa: E402
 from rehearsal.calibration.torch_engine.processes.world import World  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign, ledger_of  # noqa: E402
@@ -51,36 +48,21 @@ CASES = {
     "at the end": (MLP, {"synchronization__overlap": False}, 3),
     "pulled layer by layer": (
         GPT,
-        {
-            "synchronization__pull": "before-use",
-            "synchronization__bucket": "20 kB",
-        },
+        {"synchronization__pull": "before-use", "synchronization__bucket": "20 kB"},
         3,
     ),
     "pulled before the forward": (MLP, {"synchronization__pull": "before-forward"}, 3),
     "two nodes": (MLP, {**NODES, "synchronization__bucket": "4 kB"}, 4),
-    "dedicated servers": (
-        MLP,
-        {**NODES, **DEDICATED, "synchronization__servers": 1},
-        5,
-    ),
+    "dedicated servers": (MLP, {**NODES, **DEDICATED, "synchronization__servers": 1}, 5),
     "dedicated servers of devices that add": (
         MLP,
-        {
-            **DEDICATED,
-            "synchronization__servers": 2,
-            "synchronization__sum_on": "device",
-        },
+        {**DEDICATED, "synchronization__servers": 2, "synchronization__sum_on": "device"},
         4,
     ),
     "a dedicated server on a leaf-spine network": (MLP, ON_A_GRAPH, 5),
     "two nodes, one of them serves whole variables": (
         MLP,
-        {
-            **NODES,
-            "synchronization__servers": 1,
-            "synchronization__whole_variables": True,
-        },
+        {**NODES, "synchronization__servers": 1, "synchronization__whole_variables": True},
         4,
     ),
     "whole variables on two nodes, pulled first": (
@@ -166,15 +148,7 @@ def test_every_copy_on_the_way_to_a_server_is_counted_by_hand(worlds):
         ({}, 4),
         (NODES, 6),
         (on_devices, 2),
-        (
-            {
-                **NODES,
-                **on_devices,
-                "cluster__devices_per_node": 2,
-                "synchronization__servers": 1,
-            },
-            8,
-        ),
+        ({**NODES, **on_devices, "cluster__devices_per_node": 2, "synchronization__servers": 1}, 8),
     ]
     for changes, copies in ways:
         reports, _ = worlds.trained(served(MLP, **changes))

@@ -47,15 +47,10 @@ def test_bytes_sent_are_the_wire_bytes_of_the_table(outcomes, key):
         if name == key:
             size = size_of(row, num_ranks)
             expected = row.wire_bytes(size, num_ranks, options)
-            assert expected == pytest.approx(
-                sum(sent for _, sent in answers), rel=1e-12
-            )
+            assert expected == pytest.approx(sum(sent for _, sent in answers), rel=1e-12)
             rounds = row.rounds(num_ranks, size, options)
             for place, (_, sent) in enumerate(answers):
-                own = sum(
-                    part.count * part.size[part.sender == place].sum()
-                    for part in rounds
-                )
+                own = sum(part.count * part.size[part.sender == place].sum() for part in rounds)
                 assert own == pytest.approx(sent, rel=1e-12)
 
 

@@ -19,10 +19,7 @@ TELLING = {
     (draw, 118): "tensor ranks, whose mesh was taken for that of the next plan",
     (draw, 132): "experts, tokens and states divided among the same four ranks",
     (draw, 309): "the copy of a tied table, whose rows three ranks do not divide",
-    (
-        draw,
-        326,
-    ): "all axes at once: tensor, context, interleaved stages that stay gathered",
+    (draw, 326): "all axes at once: tensor, context, interleaved stages that stay gathered",
     (draw_network, 225): "two heads, and so two tensors of targets, in a pipeline",
     (draw_network, 29): "broadcasts of each weight and bias, for networks of any kind",
     (draw_network, 35): "a recurrent layer, whose outputs lie in another order",
@@ -36,18 +33,9 @@ REFUSED = {
         "parallelism__tensor": 2,
         "parallelism__pipeline": 2,
     },
-    "parallelism.context": {
-        "model": {"name": "bert-base", **TOKENS},
-        "parallelism__context": 2,
-    },
-    "parallelism.sequence": {
-        "model": {"name": "qwen3-30b-a3b"},
-        "parallelism__tensor": 2,
-    },
-    "training.precision": {
-        "cluster__device": "h100-sxm",
-        "training__precision": "fp8",
-    },
+    "parallelism.context": {"model": {"name": "bert-base", **TOKENS}, "parallelism__context": 2},
+    "parallelism.sequence": {"model": {"name": "qwen3-30b-a3b"}, "parallelism__tensor": 2},
+    "training.precision": {"cluster__device": "h100-sxm", "training__precision": "fp8"},
 }
 
 

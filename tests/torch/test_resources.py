@@ -117,13 +117,9 @@ def test_a_launched_rank_queries_only_its_own_gpu(monkeypatch):
     """Under --gpus-per-task every rank sees a GPU 0; UUIDs tell them apart."""
     asked, other = [], gpus.Gpu("GPU-a", 1e9)
     monkeypatch.setattr(gpus, "_require_gpu_build", list)
-    monkeypatch.setattr(
-        gpus, "query", lambda n: asked.append(n) or gpus.Gpu("GPU-b", 1)
-    )
+    monkeypatch.setattr(gpus, "query", lambda n: asked.append(n) or gpus.Gpu("GPU-b", 1))
     world = SimpleNamespace(
-        launch=SimpleNamespace(rank=2),
-        local_rank=5,
-        all_gather=lambda own: [other, None, own],
+        launch=SimpleNamespace(rank=2), local_rank=5, all_gather=lambda own: [other, None, own]
     )
     assert gpus.gpu_backend(gpus.gpus_of_ranks([0, 2], world)) == gpus.NCCL
     assert asked == [5]

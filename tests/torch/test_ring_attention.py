@@ -64,9 +64,7 @@ def order_of_work():
 
     def spy(owner, name, letter):
         real = getattr(owner, name)
-        return mock.patch.object(
-            owner, name, lambda *a, **k: noted(letter, real, *a, **k)
-        )
+        return mock.patch.object(owner, name, lambda *a, **k: noted(letter, real, *a, **k))
 
     with (
         spy(Ring, "shift", "s"),

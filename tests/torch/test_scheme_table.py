@@ -11,10 +11,7 @@ pytest.importorskip("torch.distributed")
 from rehearsal import simulate
 from rehearsal.calibration.studies import learning_curves
 from rehearsal.calibration.studies.real_curves import real_curve
-from rehearsal.calibration.torch_engine.apart.exchanges import (
-    AMONG_WORKERS,
-    WITH_SERVERS,
-)
+from rehearsal.calibration.torch_engine.apart.exchanges import AMONG_WORKERS, WITH_SERVERS
 from rehearsal.calibration.torch_engine.apart.plans import as_processes
 from rehearsal.calibration.torch_engine.parameter_servers.processes import num_processes
 from rehearsal.calibration.torch_engine.processes.slots import slots

@@ -13,9 +13,7 @@ from rehearsal.calibration.torch_engine.building import build_local  # noqa: E40
 from rehearsal.calibration.torch_engine.groups import Groups, wanted_axes  # noqa: E402
 from rehearsal.calibration.torch_engine.recording import Recorder  # noqa: E402
 from rehearsal.calibration.torch_engine.task import assign  # noqa: E402
-from rehearsal.calibration.torch_engine.trained_parameters import (  # noqa: E402
-    trained_parameters,
-)
+from rehearsal.calibration.torch_engine.trained_parameters import trained_parameters  # noqa: E402
 from rehearsal.simulator.prediction.step.job import prepare  # noqa: E402
 
 # Matrices of several tiles, whose edges are not those of the shards.

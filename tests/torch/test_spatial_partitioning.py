@@ -24,17 +24,14 @@ def worlds():
 
 
 @pytest.mark.parametrize(
-    ("tensor", "data"),
-    [(2, 1), pytest.param(4, 1, marks=slow), pytest.param(2, 2, marks=slow)],
+    ("tensor", "data"), [(2, 1), pytest.param(4, 1, marks=slow), pytest.param(2, 2, marks=slow)]
 )
 def test_patches_have_the_gradients_of_one_process(worlds, tensor, data):
     """Maps are 28, 26, 17, 15, 6 and 4 wide, so patches are uneven, and the 10 x 10
     windows read most of a neighbor's patch.
     """
     plan = plan_of(
-        LOCALLY_CONNECTED,
-        parallelism__tensor=tensor,
-        cluster__devices_per_node=tensor * data,
+        LOCALLY_CONNECTED, parallelism__tensor=tensor, cluster__devices_per_node=tensor * data
     )
     refuse(plan)
     reports, right = worlds.trained(plan)
@@ -49,7 +46,5 @@ def test_patches_have_the_gradients_of_one_process(worlds, tensor, data):
 
 @slow
 def test_a_dry_run_counts_the_halos_of_inner_patches_too():
-    plan = plan_of(
-        LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9
-    )
+    plan = plan_of(LOCALLY_CONNECTED, parallelism__tensor=9, cluster__devices_per_node=9)
     assert dry_run("3 x 3", plan).is_ledger_equal

@@ -31,11 +31,7 @@ CASES = {
     "tensor, grouped queries": (LLAMA, {"parallelism__tensor": 2}),
     "sequence, recomputed": (
         LLAMA,
-        {
-            "parallelism__tensor": 2,
-            "parallelism__sequence": True,
-            "parallelism__recompute": "full",
-        },
+        {"parallelism__tensor": 2, "parallelism__sequence": True, "parallelism__recompute": "full"},
     ),
     "pipeline, 1f1b": (GPT, {"parallelism__pipeline": 2}),
     "pipeline, gpipe": (
@@ -54,14 +50,8 @@ CASES = {
             "parallelism__virtual_stages": 2,
         },
     ),
-    "pipeline, zb-h1": (
-        GPT,
-        {"parallelism__pipeline": 2, "parallelism__schedule": "zb-h1"},
-    ),
-    "pipeline, zb-v": (
-        GPT,
-        {"parallelism__pipeline": 2, "parallelism__schedule": "zb-v"},
-    ),
+    "pipeline, zb-h1": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-h1"}),
+    "pipeline, zb-v": (GPT, {"parallelism__pipeline": 2, "parallelism__schedule": "zb-v"}),
     "pipeline, recomputed": (
         GPT,
         {"parallelism__pipeline": 2, "parallelism__recompute": "selective"},
@@ -85,19 +75,13 @@ CASES = {
     ),
     "tensor x pipeline": (
         GPT,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__tensor": 2,
-            "parallelism__pipeline": 2,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__tensor": 2, "parallelism__pipeline": 2},
     ),
     "pipeline, first block of each stage recomputed": (
         GPT,
         {
             "parallelism__pipeline": 2,
-            "parallelism__layers": [
-                {"match": "block", "stage_blocks": "0", "recompute": "full"}
-            ],
+            "parallelism__layers": [{"match": "block", "stage_blocks": "0", "recompute": "full"}],
         },
     ),
     "experts": (MIXTURE, {"parallelism__expert": 2}),
@@ -138,11 +122,7 @@ CASES = {
     ),
     "experts x tensor": (
         MIXTURE,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__expert": 2,
-            "parallelism__tensor": 2,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__tensor": 2},
     ),
     "experts x sequence, recomputed": (
         MIXTURE,
@@ -160,20 +140,13 @@ CASES = {
     ),
     "experts x optimizer": (
         MIXTURE,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__expert": 2,
-            "parallelism__zero": 1,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__expert": 2, "parallelism__zero": 1},
     ),
     "experts x states, each expert on one rank": (
         MIXTURE,
         {"parallelism__expert": 2, "parallelism__zero": 3},
     ),
-    "context": (
-        LLAMA,
-        {"parallelism__context": 2, "parallelism__context_method": "all-gather"},
-    ),
+    "context": (LLAMA, {"parallelism__context": 2, "parallelism__context_method": "all-gather"}),
     "context, a ring in one block and gathered in others": (
         LLAMA,
         {
@@ -221,11 +194,7 @@ CASES = {
     "optimizer": (GPT, {"parallelism__zero": 1}),
     "optimizer x tensor": (
         LLAMA,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__zero": 1,
-            "parallelism__tensor": 2,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__zero": 1, "parallelism__tensor": 2},
     ),
     "optimizer, gathered in the forward": (
         GPT,
@@ -286,11 +255,7 @@ CASES = {
     "states of untied tables": (LLAMA, {"parallelism__zero": 3}),
     "states, gathered once, reduced once": (
         LLAMA,
-        {
-            "parallelism__zero": 3,
-            "parallelism__reshard": False,
-            "parallelism__reduce_each": False,
-        },
+        {"parallelism__zero": 3, "parallelism__reshard": False, "parallelism__reduce_each": False},
     ),
     "states but for those of one block": (
         GPT,
@@ -330,11 +295,7 @@ CASES = {
     ),
     "states over half of the replicas": (
         GPT,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__zero": 3,
-            "parallelism__shard": 2,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__shard": 2},
     ),
     "states x sequence": (
         LLAMA,
@@ -351,11 +312,7 @@ CASES = {
     ),
     "states x pipeline, dropped after forward": (
         GPT,
-        {
-            "cluster__devices_per_node": 4,
-            "parallelism__zero": 3,
-            "parallelism__pipeline": 2,
-        },
+        {"cluster__devices_per_node": 4, "parallelism__zero": 3, "parallelism__pipeline": 2},
     ),
     "states of both stages, zb-v": (
         LLAMA,
@@ -468,16 +425,8 @@ def test_gradients_can_be_sent_in_half_precision(worlds):
 @pytest.mark.parametrize(
     ("changes", "rule", "problem"),
     [
-        (
-            {"parallelism__zero": 1},
-            {"zero": 0},
-            "a layer at ZeRO stage 0 in a plan with zero = 1",
-        ),
-        (
-            {"parallelism__zero": 3},
-            {"zero": 1},
-            "a layer at ZeRO stage 1 in a plan with zero = 3",
-        ),
+        ({"parallelism__zero": 1}, {"zero": 0}, "a layer at ZeRO stage 0 in a plan with zero = 1"),
+        ({"parallelism__zero": 3}, {"zero": 1}, "a layer at ZeRO stage 1 in a plan with zero = 3"),
         (
             {"parallelism__zero": 3, "training__precision": "fp16"},
             {"zero": 0},
@@ -497,9 +446,7 @@ def test_gradients_can_be_sent_in_half_precision(worlds):
 )
 def test_choices_for_layers_that_are_not_run_are_refused(changes, rule, problem):
     plan = plan_of(
-        LLAMA,
-        **changes,
-        parallelism__layers=[{"match": "block", "blocks": "0", **rule}],
+        LLAMA, **changes, parallelism__layers=[{"match": "block", "blocks": "0", **rule}]
     )
     with pytest.raises(PlanError) as caught:
         refuse(plan)

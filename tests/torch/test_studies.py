@@ -15,23 +15,11 @@ from timed_plans import needs_emulation
 from rehearsal.calibration.studies import real_plans, results, sending_cost, timed_plans
 from rehearsal.calibration.studies.busy_loops import filled_cores
 from rehearsal.calibration.studies.real_drawing import draw
-from rehearsal.calibration.studies.rows import (
-    Drawn,
-    Row,
-    Seen,
-    recorded,
-    resumed,
-    stored_rows,
-)
+from rehearsal.calibration.studies.rows import Drawn, Row, Seen, recorded, resumed, stored_rows
 from rehearsal.topologies.units import parse_quantity
 
 pytestmark = pytest.mark.xdist_group("studies")  # one worker prepares for all
-NETWORK = {
-    "topology": "star",
-    "link": "ethernet-1",
-    "bandwidth": "200 Mbit/s",
-    "multipath": "one",
-}
+NETWORK = {"topology": "star", "link": "ethernet-1", "bandwidth": "200 Mbit/s", "multipath": "one"}
 SMALL = {
     "model": {"family": "mlp", "widths": [64, 64, 64]},
     "batch": {"global": 24, "micro": 8},

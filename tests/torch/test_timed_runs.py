@@ -23,12 +23,8 @@ def whole(size):
 
 def test_every_op_is_in_the_programs_of_its_ranks():
     job = job_of(**BOTH)
-    found = {
-        (part.op, program.rank) for program in programs(job) for part in program.parts
-    }
-    expected = {
-        (op, rank) for op, each in enumerate(job.workload.ops) for rank in each.ranks
-    }
+    found = {(part.op, program.rank) for program in programs(job) for part in program.parts}
+    expected = {(op, rank) for op, each in enumerate(job.workload.ops) for rank in each.ranks}
     assert expected == found
 
 
@@ -39,11 +35,7 @@ def test_every_send_has_one_receiver():
         for op, each in enumerate(job.workload.ops)
         if each.name.startswith("send")
     ]
-    received = [
-        (each.op, program.rank)
-        for program in programs(job)
-        for each in program.receives
-    ]
+    received = [(each.op, program.rank) for program in programs(job) for each in program.receives]
     assert sorted(sends) == sorted(received)
     assert len(sends) == 2 * 2 * 4  # forward and backward, two boundaries
 

@@ -28,8 +28,7 @@ def test_passes_are_those_of_the_schedule_in_its_order(name):
     for rank, words in torch_rows(rows, ways).items():
         passes = [str(word) for word in words if word.computation_type.value in "FBIW"]
         assert passes == [
-            f"{action.stage + 5 * ways.of[action.microbatch]}{action.kind}"
-            f"{action.microbatch}"
+            f"{action.stage + 5 * ways.of[action.microbatch]}{action.kind}{action.microbatch}"
             for action in rows[rank]
         ]
 

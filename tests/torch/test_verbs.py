@@ -40,9 +40,7 @@ def test_a_run_prints_what_was_measured(capsys, plan_file):
     assert found["world_size"] == 2
     # Two copies of 16 x 32 + 32 x 32 + 32 x 32 + 32 x 10 weights and 106 biases.
     assert found["parameters"] == 2 * 2986
-    assert found["ledger"] == [
-        {"op": "all-reduce", "axis": "data", "bytes": 4 * 2986, "count": 1}
-    ]
+    assert found["ledger"] == [{"op": "all-reduce", "axis": "data", "bytes": 4 * 2986, "count": 1}]
     assert sum(found["breakdown"].values()) == pytest.approx(found["step_time_s"])
 
 

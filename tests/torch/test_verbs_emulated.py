@@ -31,9 +31,7 @@ def test_a_run_sends_over_the_emulated_network(capsys, plan_file, compute):
     assert code == 0
     assert found["world_size"] == 3
     assert len(found["step_times_s"]) == 1
-    assert found["ledger"] == [
-        {"op": "all-reduce", "axis": "data", "bytes": GRADIENTS, "count": 1}
-    ]
+    assert found["ledger"] == [{"op": "all-reduce", "axis": "data", "bytes": GRADIENTS, "count": 1}]
     # A ring of three sends 4 / 3 of the gradients each; 12.5 MB/s is the cables' rate.
     assert found["step_time_s"] > 4 / 3 * GRADIENTS / 12.5e6 / 2
 

@@ -69,9 +69,7 @@ def test_a_rank_that_is_killed_is_named():
 
 
 @pytest.mark.parametrize(
-    ("task", "place"),
-    [(hang_one, " at step 2"), (stop_one, "")],
-    ids=["hung", "stopped"],
+    ("task", "place"), [(hang_one, " at step 2"), (stop_one, "")], ids=["hung", "stopped"]
 )
 def test_a_rank_that_hangs_is_named_by_those_that_wait(task, place):
     with pytest.raises(RankError) as caught:

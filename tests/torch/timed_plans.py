@@ -18,12 +18,7 @@ WIDTH = 64
 
 def mapping(topology="ring", hosts=3, rate="100 Mbit/s", micro=64, **sections):
     """Data parallelism of a perceptron of six equal layers, and what replaces it."""
-    network = {
-        "topology": topology,
-        "link": "ethernet-1",
-        "bandwidth": rate,
-        "multipath": "one",
-    }
+    network = {"topology": topology, "link": "ethernet-1", "bandwidth": rate, "multipath": "one"}
     degrees = sections.get("parallelism", {})
     replicas = hosts // (degrees.get("pipeline", 1) * degrees.get("tensor", 1))
     count = sections.pop("count", 1)

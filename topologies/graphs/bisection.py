@@ -55,10 +55,7 @@ def bisection(network: Network) -> Bisection:
         method = "minimum over all balanced cuts"
         return Bisection(width, half, is_exact=True, method=method)
     width, half = _least(network, _guesses(network))
-    method = (
-        "upper bound: the best of the rank-order cut and a refined spectral (Fiedler)"
-        " cut"
-    )
+    method = "upper bound: the best of the rank-order cut and a refined spectral (Fiedler) cut"
     return Bisection(width, half, is_exact=False, method=method)
 
 
@@ -96,10 +93,7 @@ def _across(network: Network, inside: Booleans) -> BytesPerSecond:
 def _across_least(network: Network, inside: Booleans) -> BytesPerSecond:
     """Minimum cut from the hosts inside to the hosts outside."""
     from scipy.sparse import csr_array  # noqa: PLC0415 - a prediction does not pay
-    from scipy.sparse.csgraph import (  # noqa: PLC0415
-        breadth_first_order,
-        maximum_flow,
-    )
+    from scipy.sparse.csgraph import breadth_first_order, maximum_flow  # noqa: PLC0415
 
     hosts = np.arange(network.num_hosts)
     senders, receivers = hosts[inside[hosts]], hosts[~inside[hosts]]

@@ -62,9 +62,7 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
     uplink = per_group * bandwidth / (max(spines, 1) * oversubscription)
     host = np.arange(hosts)
     server, rail = np.divmod(host, rails)
-    above = np.stack(
-        [hosts + server, first_leaf + server // per_group * rails + rail], 1
-    )
+    above = np.stack([hosts + server, first_leaf + server // per_group * rails + rail], 1)
     leaf = np.arange(first_leaf, first_spine)[:, None]
     widths, delays = (fabric_bandwidth, bandwidth), (fabric_latency, latency)
     cables = [
@@ -86,19 +84,11 @@ def rail_optimized(  # noqa: PLR0913 - a table of parameters, by keyword
         spines=spines,
         is_fabric_quicker=fabric_latency <= latency,
     )
-    return wired(
-        name, hosts, cables, num_switches=switches, labels=labels, layout=layout
-    )
+    return wired(name, hosts, cables, num_switches=switches, labels=labels, layout=layout)
 
 
 def dragonfly(  # noqa: PLR0913 - a table of parameters, by keyword
-    *,
-    a: int,
-    h: int,
-    p: int,
-    g: int,
-    bandwidth: BytesPerSecond,
-    latency: Seconds,
+    *, a: int, h: int, p: int, g: int, bandwidth: BytesPerSecond, latency: Seconds
 ) -> Network:
     """Groups of routers: full inside, and every two groups joined.
 

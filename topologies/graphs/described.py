@@ -86,11 +86,7 @@ def described(inside: Inside, adapters: int, widths: Widths, most: int) -> Node:
         labels=labels,
         num_switches=len(labels) - ends,
     )
-    return Node(
-        network=network,
-        num_devices=inside.devices,
-        num_fabric_links=2 * len(fabric),
-    )
+    return Node(network=network, num_devices=inside.devices, num_fabric_links=2 * len(fabric))
 
 
 def _adapted(inside: Inside, adapters: int) -> Inside:
@@ -100,10 +96,7 @@ def _adapted(inside: Inside, adapters: int) -> Inside:
     near = [index * inside.devices // adapters for index in range(adapters)]
     ends = [*range(inside.devices), *near]
     distance = tuple(
-        tuple(
-            0 if a == b else inside.distance[ends[a]][ends[b]] or PIX
-            for b in range(len(ends))
-        )
+        tuple(0 if a == b else inside.distance[ends[a]][ends[b]] or PIX for b in range(len(ends)))
         for a in range(len(ends))
     )
     return inside._replace(distance=distance)
@@ -114,8 +107,7 @@ def _tree(inside: Inside, widths: Widths, labels: list[str]) -> list[Cable]:
     size = len(inside.distance)
     # Of each end: the node of the tree above it, what that may send up, and its tier.
     tops = [
-        (end, widths.pcie if end < inside.devices else widths.adapter, 0)
-        for end in range(size)
+        (end, widths.pcie if end < inside.devices else widths.adapter, 0) for end in range(size)
     ]
     cables: list[Cable] = []
     for tier in sorted({d for row in inside.distance for d in row} - {0}):

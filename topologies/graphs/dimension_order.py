@@ -25,9 +25,7 @@ def dimension_order(network: Network, ends: Integers) -> tuple[Integers, Integer
         GraphError: the network is no grid.
     """
     if not network.shape:
-        raise GraphError(
-            f"dimension-order routing requires a torus or mesh, not {network.name}"
-        )
+        raise GraphError(f"dimension-order routing requires a torus or mesh, not {network.name}")
     lookup = _lookup(network)
     pair, node = np.arange(len(ends)), ends[:, 0].copy()
     pairs: list[Integers] = [np.zeros(0, np.int64)]

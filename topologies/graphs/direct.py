@@ -30,9 +30,7 @@ def ring(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     require(holds=hosts >= 2, otherwise=f"a ring needs at least 2 hosts, got {hosts}")
     cables = [Cables(*_neighbours((hosts,), wraps=True), bandwidth, latency)]
     layout = Circle(hosts) if hosts > 2 else None
-    return wired(
-        f"ring of {hosts}", hosts, cables, half=range(hosts // 2), layout=layout
-    )
+    return wired(f"ring of {hosts}", hosts, cables, half=range(hosts // 2), layout=layout)
 
 
 def wheel(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
@@ -61,16 +59,13 @@ def full(*, hosts: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
         latency: of each link [s].
     """
     require(
-        holds=hosts >= 2,
-        otherwise=f"a fully connected network needs at least 2 hosts, got {hosts}",
+        holds=hosts >= 2, otherwise=f"a fully connected network needs at least 2 hosts, got {hosts}"
     )
     cables = [Cable(a, b, bandwidth, latency) for a, b in combinations(range(hosts), 2)]
     return wired(f"full of {hosts}", hosts, cables, half=range(hosts // 2))
 
 
-def torus(
-    *, shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds
-) -> Network:
+def torus(*, shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """A grid of hosts whose every dimension closes to a ring.
 
     A dimension of 2 has one cable between its two, not two in parallel.
@@ -83,9 +78,7 @@ def torus(
     return _grid(shape, bandwidth, latency, wraps=True)
 
 
-def mesh(
-    *, shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds
-) -> Network:
+def mesh(*, shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """A grid of hosts whose dimensions end at their borders.
 
     Args:
@@ -96,9 +89,7 @@ def mesh(
     return _grid(shape, bandwidth, latency, wraps=False)
 
 
-def hypercube(
-    *, dimension: int, bandwidth: BytesPerSecond, latency: Seconds
-) -> Network:
+def hypercube(*, dimension: int, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """2^dimension hosts, joined where their numbers differ in one bit.
 
     Args:
@@ -128,20 +119,13 @@ def _circle(nodes: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def _grid(
-    shape: Sequence[int],
-    bandwidth: BytesPerSecond,
-    latency: Seconds,
-    *,
-    wraps: bool,
+    shape: Sequence[int], bandwidth: BytesPerSecond, latency: Seconds, *, wraps: bool
 ) -> Network:
     name = f"{'torus' if wraps else 'mesh'} {'x'.join(map(str, shape))}"
     sizes = tuple(shape)
     require(
         holds=len(sizes) > 0 and min(sizes) >= 1 and math.prod(sizes) >= 2,
-        otherwise=(
-            f"invalid shape = {list(sizes)}; use a list of positive sizes, such as [4,"
-            " 4]"
-        ),
+        otherwise=(f"invalid shape = {list(sizes)}; use a list of positive sizes, such as [4, 4]"),
     )
     cables = [Cables(*_neighbours(sizes, wraps=wraps), bandwidth, latency)]
     hosts = math.prod(sizes)
@@ -151,8 +135,7 @@ def _grid(
         host
         for host in range(hosts)
         # Only an even longest dimension is cut straight across.
-        if sizes[longest] % 2 == 0
-        and host // stride % sizes[longest] < sizes[longest] // 2
+        if sizes[longest] % 2 == 0 and host // stride % sizes[longest] < sizes[longest] // 2
     ]
     return wired(name, hosts, cables, shape=sizes, wraps=wraps, half=half)
 

@@ -166,9 +166,7 @@ def _check(
         raise GraphError(f"{family} needs {' and '.join(missing)}; {takes}")
 
 
-def _parameters(
-    generator: Callable[..., Any], common: tuple[str, ...]
-) -> dict[str, Any]:
+def _parameters(generator: Callable[..., Any], common: tuple[str, ...]) -> dict[str, Any]:
     signature = inspect.signature(generator)
     return {
         name: parameter.default

@@ -76,15 +76,11 @@ def oversubscription(network: Network) -> Ratio | None:
     levels = np.array(network.levels)
     climbs = levels[network.target] > levels[network.source]
     num_nodes = network.num_nodes
-    down = np.bincount(
-        network.source[~climbs], network.bandwidth[~climbs], minlength=num_nodes
-    )
+    down = np.bincount(network.source[~climbs], network.bandwidth[~climbs], minlength=num_nodes)
     ratio, is_end = 1.0, np.zeros(num_nodes, bool)
     for level in reversed(range(1, int(levels.max()))):
         leads = climbs & ~is_end[network.target]
-        up = np.bincount(
-            network.source[leads], network.bandwidth[leads], minlength=num_nodes
-        )
+        up = np.bincount(network.source[leads], network.bandwidth[leads], minlength=num_nodes)
         is_end |= (levels == level) & (up == 0)
         tier = (levels == level) & (up > 0)
         ratio *= float((down[tier] / up[tier]).max()) if tier.any() else 1.0
@@ -116,9 +112,7 @@ def _path_lengths(network: Network) -> tuple[int, float]:
         hops = distances(graph, hosts[first : first + block]).hops[:, hosts]
         if np.any(hops == UNREACHED):
             alone = np.flatnonzero((hops == UNREACHED).any(0)).tolist()
-            raise CutError(
-                f"{network.name} is partitioned: hosts {alone} are unreachable", alone
-            )
+            raise CutError(f"{network.name} is partitioned: hosts {alone} are unreachable", alone)
         longest, total = max(longest, int(hops.max())), total + int(hops.sum())
     pairs = len(hosts) * (len(hosts) - 1)
     return longest, total / pairs if pairs else 0.0

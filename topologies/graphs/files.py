@@ -27,12 +27,7 @@ from rehearsal.topologies.graphs.network import Cable, GraphError, Network, wire
 from rehearsal.topologies.graphs.random_graphs import is_connected
 from rehearsal.topologies.graphs.speeds import speed
 from rehearsal.topologies.text_files import decoded, read_bytes
-from rehearsal.topologies.units import (
-    BytesPerSecond,
-    Seconds,
-    UnitError,
-    parse_quantity,
-)
+from rehearsal.topologies.units import BytesPerSecond, Seconds, UnitError, parse_quantity
 
 _KINDS = ("host", "switch")
 _OF_NODES = ("kind",)
@@ -51,9 +46,7 @@ class _Graph(NamedTuple):
     is_directed: bool
 
 
-def from_file(
-    *, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds
-) -> Network:
+def from_file(*, path: str | Path, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     """Network in a `.json` (node-link) or `.graphml` file.
 
     Args:
@@ -68,15 +61,12 @@ def from_file(
     readers = {".json": _read_json, ".graphml": _read_graphml}
     suffix = path.suffix.lower()
     if suffix not in readers:
-        raise GraphError(
-            f"{path}: a network graph must be a {' or '.join(readers)} file"
-        )
+        raise GraphError(f"{path}: a network graph must be a {' or '.join(readers)} file")
     try:
         graph = readers[suffix](path)
         if len(graph.nodes) > _MOST_NODES:
             raise GraphError(
-                f"the graph has {len(graph.nodes):,} nodes; the limit is"
-                f" {_MOST_NODES:,}"
+                f"the graph has {len(graph.nodes):,} nodes; the limit is {_MOST_NODES:,}"
             )
         return _network(path.stem, graph, bandwidth, latency)
     except OSError as error:
@@ -88,9 +78,7 @@ def from_file(
 def _read_json(path: Path) -> _Graph:
     data = json.loads(decoded(read_bytes(path, _LARGEST_JSON)))
     if not isinstance(data, dict) or not isinstance(data.get("nodes"), list):
-        raise GraphError(
-            "the list 'nodes' is missing; write the file with networkx.node_link_data"
-        )
+        raise GraphError("the list 'nodes' is missing; write the file with networkx.node_link_data")
     links = data.get("edges", data.get("links"))  # the name before NetworkX 3.4
     if not isinstance(links, list):
         raise GraphError("the list 'edges' (or 'links') is missing")
@@ -130,9 +118,7 @@ def _unmarked(path: Path) -> bytes:
     return re.sub(r"\A\s*<\?xml[^>]*>", "", decoded(content)).encode()
 
 
-def _network(
-    name: str, graph: _Graph, bandwidth: BytesPerSecond, latency: Seconds
-) -> Network:
+def _network(name: str, graph: _Graph, bandwidth: BytesPerSecond, latency: Seconds) -> Network:
     kinds = {node: entry.get("kind", "host") for node, entry in graph.nodes}
     if len(kinds) < len(graph.nodes):
         raise GraphError("two nodes have the same id")
@@ -158,13 +144,7 @@ def _network(
     if not is_connected(len(order), [(cable.a, cable.b) for cable in cables]):
         raise GraphError("not all nodes are connected")
     build = _two_way if graph.is_directed else wired
-    return build(
-        name,
-        num_hosts,
-        cables,
-        num_switches=len(order) - num_hosts,
-        labels=order,
-    )
+    return build(name, num_hosts, cables, num_switches=len(order) - num_hosts, labels=order)
 
 
 def _check_names(holder: str, entry: Mapping[str, Any], known: Sequence[str]) -> None:
@@ -177,12 +157,7 @@ def _check_names(holder: str, entry: Mapping[str, Any], known: Sequence[str]) ->
 
 
 def _two_way(
-    name: str,
-    num_hosts: int,
-    links: Sequence[Cable],
-    *,
-    num_switches: int,
-    labels: Sequence[str],
+    name: str, num_hosts: int, links: Sequence[Cable], *, num_switches: int, labels: Sequence[str]
 ) -> Network:
     """A network whose every link was given apart from its way back."""
     waiting: dict[tuple[int, int], list[Cable]] = {}
@@ -198,9 +173,7 @@ def _two_way(
     for alone in waiting.values():
         for link in alone:
             ends = f"{labels[link.a]!r} → {labels[link.b]!r}"
-            raise GraphError(
-                f"edge {ends} has no reverse edge; links must be full duplex"
-            )
+            raise GraphError(f"edge {ends} has no reverse edge; links must be full duplex")
     there = [pair[0] for pair in pairs]
     network = wired(name, num_hosts, there, num_switches=num_switches, labels=labels)
     both, delay = network.bandwidth.copy(), network.latency.copy()
@@ -218,9 +191,7 @@ def _bandwidth(
         raise GraphError(f"edge {ends[0]!r} – {ends[1]!r}: {error}") from None
 
 
-def _quantity(
-    entry: Mapping[str, Any], key: str, unit: str, otherwise: float, ends: Any
-) -> float:
+def _quantity(entry: Mapping[str, Any], key: str, unit: str, otherwise: float, ends: Any) -> float:
     if key not in entry:
         return otherwise
     try:

@@ -34,9 +34,7 @@ def link_loads(wiring: Wiring, ends: Integers, amounts: Floats) -> Floats:
         total = np.zeros(network.num_links)
         for first in range(0, len(ends), _PAIRS):
             part = slice(first, first + _PAIRS)
-            total += wiring.routes(ends[part], bundled=True).loads(
-                amounts[part], len(total)
-            )
+            total += wiring.routes(ends[part], bundled=True).loads(amounts[part], len(total))
         return total[wiring.representative]
     is_up_down = wiring.paths == "up-down"
     graph = moves(network, up_down=is_up_down)

@@ -101,21 +101,14 @@ def hybrid_cube_mesh(  # noqa: PLR0913 - a table of parameters, by keyword
             " it has 8 GPUs with 6 (V100) or 4 (P100)"
         ),
     )
-    cube, across = (
-        (_CUBE_OF_6, _ACROSS_OF_6) if links == 6 else (_CUBE_OF_4, _ACROSS_OF_4)
-    )
+    cube, across = (_CUBE_OF_6, _ACROSS_OF_6) if links == 6 else (_CUBE_OF_4, _ACROSS_OF_4)
     joined = {
         **cube,
         **{(a + 4, b + 4): number for (a, b), number in cube.items()},
         **{(device, device + 4): number for device, number in enumerate(across)},
     }
-    fabric = [
-        Cable(a, b, number * bandwidth / links, latency)
-        for (a, b), number in joined.items()
-    ]
-    tree = Tree(
-        pcie_bandwidth, pcie_latency, _DGX_SWITCHES, socket_bandwidth, socket_latency
-    )
+    fabric = [Cable(a, b, number * bandwidth / links, latency) for (a, b), number in joined.items()]
+    tree = Tree(pcie_bandwidth, pcie_latency, _DGX_SWITCHES, socket_bandwidth, socket_latency)
     ends = Ends(devices, adapters, adapter_bandwidth)
     return assembled("hybrid-cube-mesh", ends, fabric, tree)
 
@@ -147,13 +140,8 @@ def pairs(  # noqa: PLR0913 - a table of parameters, by keyword
         socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
         socket_latency: between the sockets [s].
     """
-    fabric = [
-        Cable(device, device + 1, bandwidth, latency)
-        for device in range(0, devices - 1, 2)
-    ]
-    tree = Tree(
-        pcie_bandwidth, pcie_latency, switches, socket_bandwidth, socket_latency
-    )
+    fabric = [Cable(device, device + 1, bandwidth, latency) for device in range(0, devices - 1, 2)]
+    tree = Tree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth, socket_latency)
     ends = Ends(devices, adapters, adapter_bandwidth)
     return assembled("nvlink-pairs", ends, fabric, tree)
 
@@ -187,8 +175,7 @@ def full(  # noqa: PLR0913 - a table of parameters, by keyword
         socket_bandwidth: between the sockets; that of PCIe if left out [B/s].
     """
     fabric = [
-        Cable(a, b, bandwidth / (devices - 1), latency)
-        for a, b in combinations(range(devices), 2)
+        Cable(a, b, bandwidth / (devices - 1), latency) for a, b in combinations(range(devices), 2)
     ]
     tree = Tree(pcie_bandwidth, pcie_latency, switches, socket_bandwidth)
     ends = Ends(devices, adapters, adapter_bandwidth)

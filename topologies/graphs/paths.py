@@ -13,13 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rehearsal.topologies.graphs.arrays import (
-    Booleans,
-    Floats,
-    Integers,
-    expand,
-    grouped,
-)
+from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, expand, grouped
 from rehearsal.topologies.graphs.network import Network
 
 UNREACHED = -1
@@ -91,9 +85,7 @@ class Distances:
 
 
 @lru_cache(maxsize=4)
-def moves(
-    network: Network, *, up_down: bool = False, failed: tuple[int, ...] = ()
-) -> Moves:
+def moves(network: Network, *, up_down: bool = False, failed: tuple[int, ...] = ()) -> Moves:
     """Moves over a network's working links.
 
     Args:
@@ -111,9 +103,7 @@ def moves(
         levels = np.array(network.levels)
         climbs = levels[target] > levels[source]
         falls = ~climbs
-        source = np.concatenate(
-            [source[climbs], source[falls], source[falls] + num_states]
-        )
+        source = np.concatenate([source[climbs], source[falls], source[falls] + num_states])
         target = np.concatenate(
             [target[climbs], target[falls] + num_states, target[falls] + num_states]
         )
@@ -144,9 +134,7 @@ def core(network: Network, *, up_down: bool, failed: tuple[int, ...]) -> Core:
     state[host] = state[graph.target[out]]
     move = (up[graph.source] < 0) & (up[graph.target] < 0)
     source, target = state[graph.source[move]], state[graph.target[move]]
-    return Core(
-        moves_between(network, kept, source, target, graph.link[move]), state, up, down
-    )
+    return Core(moves_between(network, kept, source, target, graph.link[move]), state, up, down)
 
 
 def host_hops(network: Network, hosts: Integers, failed: tuple[int, ...]) -> Integers:
@@ -197,9 +185,7 @@ def block_size(graph: Moves) -> int:
 
 
 def distances(
-    graph: Moves,
-    destinations: Integers,
-    origins: tuple[Integers, Integers] | None = None,
+    graph: Moves, destinations: Integers, origins: tuple[Integers, Integers] | None = None
 ) -> Distances:
     """Way from every state to each destination.
 

@@ -134,11 +134,7 @@ def pcie_dual_root(  # noqa: PLR0913 - a table of parameters, by keyword
 
 
 def assembled(
-    name: str,
-    ends: Ends,
-    fabric: Sequence[Cable],
-    tree: Tree | None,
-    middle: str | None = None,
+    name: str, ends: Ends, fabric: Sequence[Cable], tree: Tree | None, middle: str | None = None
 ) -> Node:
     """A node with the cables of its fabric and a PCIe tree.
 
@@ -171,11 +167,7 @@ def assembled(
         labels += (f"PCIe switch {index}" for index in range(tree.switches))
         labels += (f"host bridge {index}" for index in range(tree.sockets))
     network = wired(
-        f"{name} of {devices}",
-        first,
-        cables,
-        labels=labels,
-        num_switches=len(labels) - first,
+        f"{name} of {devices}", first, cables, labels=labels, num_switches=len(labels) - first
     )
     return Node(network=network, num_devices=devices, num_fabric_links=2 * len(fabric))
 
@@ -185,8 +177,7 @@ def _tree_cables(tree: Tree, ends: Ends, first: int) -> list[Cable]:
     require(
         holds=tree.adapters_on in get_args(Place),
         otherwise=(
-            f"unknown adapters_on = {tree.adapters_on!r}; allowed:"
-            f" {', '.join(get_args(Place))}"
+            f"unknown adapters_on = {tree.adapters_on!r}; allowed: {', '.join(get_args(Place))}"
         ),
     )
     devices, adapters, rate = ends
@@ -209,10 +200,7 @@ def _tree_cables(tree: Tree, ends: Ends, first: int) -> list[Cable]:
             Cable(plx, _dealt(bridges, index, len(switches)), uplink, tree.latency)
             for index, plx in enumerate(switches)
         ),
-        *(
-            Cable(a, b, between, tree.socket_latency)
-            for a, b in combinations(bridges, 2)
-        ),
+        *(Cable(a, b, between, tree.socket_latency) for a, b in combinations(bridges, 2)),
     ]
 
 

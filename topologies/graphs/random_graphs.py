@@ -11,13 +11,7 @@ from collections.abc import Callable, Iterable
 
 import numpy as np
 
-from rehearsal.topologies.graphs.network import (
-    Cable,
-    GraphError,
-    Network,
-    require,
-    wired,
-)
+from rehearsal.topologies.graphs.network import Cable, GraphError, Network, require, wired
 from rehearsal.topologies.units import BytesPerSecond, Ratio, Seconds
 
 _TRIES = 100
@@ -26,12 +20,7 @@ Ends = list[tuple[int, int]]
 
 
 def erdos_renyi(
-    *,
-    hosts: int,
-    probability: Ratio,
-    seed: int = 0,
-    bandwidth: BytesPerSecond,
-    latency: Seconds,
+    *, hosts: int, probability: Ratio, seed: int = 0, bandwidth: BytesPerSecond, latency: Seconds
 ) -> Network:
     """Hosts of whom each two are joined with a probability.
 
@@ -45,10 +34,7 @@ def erdos_renyi(
     Raises:
         GraphError: no sample was connected; (ln n) / n is where they begin to be.
     """
-    require(
-        holds=hosts >= 2,
-        otherwise=f"a random graph needs at least 2 hosts, got {hosts}",
-    )
+    require(holds=hosts >= 2, otherwise=f"a random graph needs at least 2 hosts, got {hosts}")
     require(
         holds=0 < probability <= 1,
         otherwise=f"probability must be above 0 and at most 1, got {probability}",
@@ -68,12 +54,7 @@ def erdos_renyi(
 
 
 def random_regular(
-    *,
-    hosts: int,
-    degree: int,
-    seed: int = 0,
-    bandwidth: BytesPerSecond,
-    latency: Seconds,
+    *, hosts: int, degree: int, seed: int = 0, bandwidth: BytesPerSecond, latency: Seconds
 ) -> Network:
     """Hosts that are each joined to as many others, at random.
 
@@ -108,11 +89,7 @@ def random_regular(
 
 
 def _connected(
-    sample: Callable[[np.random.Generator], Ends],
-    hosts: int,
-    seed: int,
-    name: str,
-    advice: str,
+    sample: Callable[[np.random.Generator], Ends], hosts: int, seed: int, name: str, advice: str
 ) -> Ends:
     """The first connected sample of the seed's children."""
     for child in range(_TRIES):

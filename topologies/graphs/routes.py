@@ -76,9 +76,7 @@ class Routes:
         """Routes of some of the pairs, in the order asked for."""
         start = np.append(0, np.cumsum(self.start[pairs + 1] - self.start[pairs]))
         _, place = expand(self.start, pairs)
-        return Routes(
-            start, self.link[place], self.fraction[place], self.latency[pairs]
-        )
+        return Routes(start, self.link[place], self.fraction[place], self.latency[pairs])
 
 
 def stacked(tables: Sequence[Routes]) -> Routes:
@@ -127,9 +125,7 @@ def routes(  # noqa: PLR0913 - two arguments and five options
         return _searched(network, ends, gone, paths=paths, spread=spread, seed=seed)
     bundles = _bundles(network, gone)
     is_bundled = bundled and spread == "split"
-    request = Request(
-        ends[:, 0], ends[:, 1], spread, seed, bundles.faulty if is_bundled else None
-    )
+    request = Request(ends[:, 0], ends[:, 1], spread, seed, bundles.faulty if is_bundled else None)
     computed = _computed(network, request, bundles)
     if not gone:
         return computed
@@ -137,11 +133,7 @@ def routes(  # noqa: PLR0913 - two arguments and five options
 
 
 def _around_failures(
-    network: Network,
-    request: Request,
-    computed: Routes,
-    gone: tuple[int, ...],
-    paths: Paths,
+    network: Network, request: Request, computed: Routes, gone: tuple[int, ...], paths: Paths
 ) -> Routes:
     """Computed routes, with new ones for the pairs whose paths cross failed links."""
     bundles, is_bundled = _bundles(network, gone), request.faulty is not None
@@ -162,9 +154,7 @@ def _around_failures(
         tables.append(found)
         rerouted.append(some[has_path])
         is_left[some[has_path]] = False
-    found = _searched(
-        network, ends[is_left], gone, paths=paths, spread=spread, seed=seed
-    )
+    found = _searched(network, ends[is_left], gone, paths=paths, spread=spread, seed=seed)
     if is_bundled:
         keep = bundles.representative[found.link] == found.link
         start = np.append(0, np.cumsum(keep))[found.start]
@@ -175,9 +165,7 @@ def _around_failures(
     return stacked([*tables, found]).rows(row)
 
 
-def representatives(
-    network: Network, spread: Spread, failed: Iterable[int]
-) -> Integers:
+def representatives(network: Network, spread: Spread, failed: Iterable[int]) -> Integers:
     """For each link, the one that represents its bundle; itself if it is in none.
 
     The links of a bundle have equal bandwidths, and equal loads under any traffic.
@@ -253,9 +241,7 @@ def _surviving(
     pair, link = np.repeat(np.arange(len(sender)), np.diff(healthy.start)), healthy.link
     first = (pair + 1) * network.num_nodes
     is_last = network.target[link] == receiver[pair]
-    keys, source = np.unique(
-        np.append(0, first + network.source[link]), return_inverse=True
-    )
+    keys, source = np.unique(np.append(0, first + network.source[link]), return_inverse=True)
     source = source[1:]
     target = np.searchsorted(keys, np.where(is_last, 0, first + network.target[link]))
     works = ~np.isin(link, gone)
@@ -266,9 +252,7 @@ def _surviving(
         share /= sums(source, share, len(keys))[source]
         graph = replace(graph, weight=share[works])
     reached = distances(graph, np.zeros(1, np.int64))
-    start = np.searchsorted(
-        keys, (np.arange(len(sender)) + 1) * network.num_nodes + sender
-    )
+    start = np.searchsorted(keys, (np.arange(len(sender)) + 1) * network.num_nodes + sender)
     has_path = reached.hops[0, start] != UNREACHED
     start = start[has_path]
     choice = Choice(request.spread, request.seed, sender[has_path], receiver[has_path])
@@ -354,9 +338,7 @@ def _collect(network: Network, num_pairs: int, steps: list[Step]) -> Routes:
     return Routes(start, link, fraction, sums(pair, delay, num_pairs))
 
 
-def _in_dimension_order(
-    network: Network, ends: Integers, failed: tuple[int, ...]
-) -> Routes:
+def _in_dimension_order(network: Network, ends: Integers, failed: tuple[int, ...]) -> Routes:
     """The one path in dimension order, or a shortest one around failures."""
     pair, link = dimension_order(network, ends)
     hit = np.unique(pair[np.isin(link, failed)])
@@ -370,11 +352,7 @@ def _in_dimension_order(
 
 
 def _check(
-    network: Network,
-    ends: Integers,
-    paths: Paths,
-    spread: Spread,
-    failed: tuple[int, ...],
+    network: Network, ends: Integers, paths: Paths, spread: Spread, failed: tuple[int, ...]
 ) -> None:
     if paths not in get_args(Paths) or spread not in get_args(Spread):
         raise GraphError(
@@ -383,22 +361,14 @@ def _check(
             f" {', '.join(get_args(Spread))}"
         )
     if ends.size and not 0 <= ends.min() <= ends.max() < network.num_hosts:
-        raise GraphError(
-            f"host indices are 0 to {network.num_hosts - 1} in {network.name}"
-        )
+        raise GraphError(f"host indices are 0 to {network.num_hosts - 1} in {network.name}")
     if failed and not 0 <= failed[0] <= failed[-1] < network.num_links:
-        raise GraphError(
-            f"link indices are 0 to {network.num_links - 1} in {network.name}"
-        )
+        raise GraphError(f"link indices are 0 to {network.num_links - 1} in {network.name}")
     if paths == "up-down" and not network.levels:
-        raise GraphError(
-            f"up-down routing requires switch tiers, and {network.name} has none"
-        )
+        raise GraphError(f"up-down routing requires switch tiers, and {network.name} has none")
 
 
-def _cut(
-    network: Network, failed: tuple[int, ...], target: int, *, up_down: bool
-) -> CutError:
+def _cut(network: Network, failed: tuple[int, ...], target: int, *, up_down: bool) -> CutError:
     """An error that names the smaller side of the hosts that reach a target."""
     graph = moves(network, up_down=up_down, failed=failed)
     hosts = np.arange(network.num_hosts)

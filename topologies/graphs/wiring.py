@@ -12,13 +12,7 @@ from rehearsal.topologies.graphs.arrays import Floats, Integers
 from rehearsal.topologies.graphs.figures import figures
 from rehearsal.topologies.graphs.layouts import Spread
 from rehearsal.topologies.graphs.network import CutError, Network
-from rehearsal.topologies.graphs.routes import (
-    Paths,
-    Routes,
-    failed_cables,
-    representatives,
-    routes,
-)
+from rehearsal.topologies.graphs.routes import Paths, Routes, failed_cables, representatives, routes
 from rehearsal.topologies.units import format_quantity
 
 

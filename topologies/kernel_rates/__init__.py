@@ -49,8 +49,7 @@ _ALIKE: Ratio = 1.5
 def fitted_rates() -> Rates:
     """Coefficients of all measured devices."""
     files = {
-        path.stem: tomllib.loads(path.read_text("utf-8"))
-        for path in sorted(FOLDER.glob("*.toml"))
+        path.stem: tomllib.loads(path.read_text("utf-8")) for path in sorted(FOLDER.glob("*.toml"))
     }
     return {
         name: {key: table for key, table in file.items() if key != "format"}
@@ -73,10 +72,7 @@ def with_fields(profile: Profile, fields: Mapping[str, Any]) -> Profile:
 
 
 def hardware_fields(
-    device: Device,
-    precision: str = "bf16",
-    attention: str = "",
-    rates: Rates | None = None,
+    device: Device, precision: str = "bf16", attention: str = "", rates: Rates | None = None
 ) -> dict[str, Any]:
     """Fields of `Profile` that microbenchmarks determine, if any do.
 
@@ -156,12 +152,7 @@ def _section(
     """Each key of a section from the nearest donor with it, or all from one donor."""
     found = [rates[each.name][name] for each in donors if name in rates[each.name]]
     nearest_last = found[:1] if is_whole else reversed(found)
-    return {
-        key: value
-        for table in nearest_last
-        for key, value in table.items()
-        if key != "source"
-    }
+    return {key: value for table in nearest_last for key, value in table.items() if key != "source"}
 
 
 def _peak(device: Device) -> FlopPerSecond:

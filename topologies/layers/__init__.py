@@ -83,9 +83,7 @@ def default_values() -> dict[str, float]:
 def usual_attention(library: str | None, kernels: str | None) -> AttentionKernel:
     """Attention kernel of a `training.library`, or else of a `model.kernels`."""
     table = _file("software")["attention"]
-    kernel: AttentionKernel = table["library"].get(library) or table["kernels"].get(
-        kernels, "sdpa"
-    )
+    kernel: AttentionKernel = table["library"].get(library) or table["kernels"].get(kernels, "sdpa")
     return kernel
 
 

@@ -51,10 +51,7 @@ class Inside(NamedTuple):
         """Adapters than which some device has no nearer one [1]."""
         rows = [row[self.devices :] for row in self.distance[: self.devices]]
         near = {
-            adapter
-            for row in rows
-            for adapter, distance in enumerate(row)
-            if distance == min(row)
+            adapter for row in rows for adapter, distance in enumerate(row) if distance == min(row)
         }
         return len(near)
 

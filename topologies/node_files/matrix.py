@@ -51,9 +51,7 @@ def read_matrix(text: str) -> Inside:
     paths = [table for table in tables if not _is_status(table)]
     read = {_inside(table) for table in paths or tables}
     if len(read) > 1:
-        raise NodeFileError(
-            "has different matrices for several nodes; keep only one node's matrix"
-        )
+        raise NodeFileError("has different matrices for several nodes; keep only one node's matrix")
     return read.pop()
 
 
@@ -89,8 +87,7 @@ def _inside(table: _Table) -> Inside:
     names = [*devices, *(name for name in table.columns if name not in devices)]
     if len(set(names)) < len(names) or len(names) > MOST_ENDS:
         raise NodeFileError(
-            f"has an invalid header of {len(names)} columns; each column name must be"
-            " unique"
+            f"has an invalid header of {len(names)} columns; each column name must be unique"
         )
     for name in devices:
         row = table.rows.get(name, ())
@@ -100,14 +97,9 @@ def _inside(table: _Table) -> Inside:
                 f"has {problem} for {name} in its GPU matrix; save the complete"
                 " output of `nvidia-smi topo -m`"
             )
-    said = {
-        name: dict(zip(table.columns, row, strict=False))
-        for name, row in table.rows.items()
-    }
+    said = {name: dict(zip(table.columns, row, strict=False)) for name, row in table.rows.items()}
     cells = [[_cell(said, a, b) for b in names] for a in names]
-    nvlinks = [
-        [_number(cells[a][b]) for b in range(len(devices))] for a in range(len(devices))
-    ]
+    nvlinks = [[_number(cells[a][b]) for b in range(len(devices))] for a in range(len(devices))]
     known = [[_distance(cell) for cell in row] for row in cells]
     places = [table.affinity.get(name, "") for name in names]
     near = tuple(
@@ -131,8 +123,7 @@ def _cell(said: Mapping[str, Mapping[str, str]], a: str, b: str) -> str:
     for cell in (there, back):
         if cell and not (_is_cell(cell) and cell != "X"):
             raise NodeFileError(
-                f"has the unknown connection type {cell!r} between {a} and {b};"
-                f" {_WRITES}"
+                f"has the unknown connection type {cell!r} between {a} and {b}; {_WRITES}"
             )
     if there and back and there != back:
         problem = f"lists {there} from {a} to {b}, and {back} from {b} to {a}"

@@ -57,9 +57,7 @@ def read_xml(text: str) -> Inside:
     devices.sort(key=lambda end: (_host(end), _whole(end.element, "dev")))
     nets = [each for each in root.iter("net") if each.get("keep") != "0"]
     if not devices:
-        raise NodeFileError(
-            "has no <gpu> element; dump the topology in a run that uses GPUs"
-        )
+        raise NodeFileError("has no <gpu> element; dump the topology in a run that uses GPUs")
     if len(devices) + len(nets) > MOST_ENDS:
         raise NodeFileError(f"has more than {MOST_ENDS} GPUs and NICs")
     ends = [*devices, *(_end(net, parents) for net in nets)]
@@ -88,9 +86,7 @@ def _host(end: _End) -> str:
 def _whole(element: Element, name: str) -> int:
     text = element.get(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise NodeFileError(
-            f"has a non-integer attribute in <{element.tag} {name}={text!r}>"
-        )
+        raise NodeFileError(f"has a non-integer attribute in <{element.tag} {name}={text!r}>")
     return int(text)
 
 

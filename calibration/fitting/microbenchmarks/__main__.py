@@ -10,12 +10,7 @@ from pathlib import Path
 
 import click
 
-from rehearsal.calibration.fitting.microbenchmarks.layer import (
-    TABLES,
-    Score,
-    file_text,
-    fit_layer,
-)
+from rehearsal.calibration.fitting.microbenchmarks.layer import TABLES, Score, file_text, fit_layer
 from rehearsal.calibration.program import run_program
 from rehearsal.topologies.kernel_rates import FOLDER
 
@@ -30,9 +25,7 @@ def _line(score: Score) -> str:
 
 @click.command("fitting.microbenchmarks")
 @click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
-@click.option(
-    "--write", is_flag=True, help="Replace the files in topologies/kernel_rates."
-)
+@click.option("--write", is_flag=True, help="Replace the files in topologies/kernel_rates.")
 def _fit(folder: Path, *, write: bool) -> None:
     """Fit kernel and NVLink rates on the tables in FOLDER, and print median errors."""
     if missing := [name for name in TABLES if not (folder / name).is_file()]:

@@ -50,12 +50,7 @@ _PROTOCOLS = {
 # Groups of up to eight cannot tell start from hops, so no hop may exceed NCCL's or
 # this: a ring of hundreds would multiply the mistake.
 _LEAST_HOP_BOUND = 1.5
-_SERVED = {
-    "ll": "ring",
-    "ll128": "ring",
-    "nvls": "in-network",
-    "all-to-all": "all-to-all",
-}
+_SERVED = {"ll": "ring", "ll128": "ring", "nvls": "in-network", "all-to-all": "all-to-all"}
 _NETWORK = {"efficiency": Range(0.9, 0.3, 1.0)}
 
 
@@ -74,9 +69,7 @@ def _pricer(name: str, profile: Profile, ranks: int, algorithm: str) -> Pricer:
     return Pricer(cluster, profile, board.peak["bf16"], degrees, algorithm)
 
 
-def _times(
-    name: str, rows: Sequence[Row], algorithm: str, profile: Profile, _: Values
-) -> Numbers:
+def _times(name: str, rows: Sequence[Row], algorithm: str, profile: Profile, _: Values) -> Numbers:
     """Times of collectives as a plan's are priced [s]."""
     profile = replace(profile, algorithms=load_profile(device(name).profile).algorithms)
     times = np.empty(len(rows))
@@ -107,9 +100,7 @@ def _link_tables(fabric: str, values: Values) -> dict[str, dict[str, Any]]:
         if protocol in _SERVED:
             table |= {"algorithms": (_SERVED[protocol],), "protocol": protocol}
         # A send is an all-to-all of two ranks.
-        table["transfer"] = float(
-            f"{values['all-to-all.start'] + values['all-to-all.hop']:.4g}"
-        )
+        table["transfer"] = float(f"{values['all-to-all.start'] + values['all-to-all.hop']:.4g}")
         tables[fabric if protocol == "simple" else f"{fabric}.{protocol}"] = table
     return tables
 
@@ -117,9 +108,7 @@ def _link_tables(fabric: str, values: Values) -> dict[str, dict[str, Any]]:
 def _nvlink_rows(folder: Path) -> dict[str, list[Row]]:
     table = grouped(read_rows(folder / "nccl-one-node.csv"), "device")
     return {
-        name: rows
-        for (name,), rows in table.items()
-        if link(device(name).fabric).kind == "nvlink"
+        name: rows for (name,), rows in table.items() if link(device(name).fabric).kind == "nvlink"
     }
 
 
@@ -133,18 +122,14 @@ def fit_nvlink(folder: Path) -> Iterator[tuple[str, Mapping[str, Any]]]:
     for fabric in sorted({device(name).fabric for name in measured}):
         names = [name for name in measured if device(name).fabric == fabric]
         rows = [row for name in names for row in measured[name]]
-        rows = [
-            row for row, is_out in zip(rows, _split(rows), strict=True) if not is_out
-        ]
+        rows = [row for row, is_out in zip(rows, _split(rows), strict=True) if not is_out]
         base = load_profile(device(names[0]).profile)
         ranges = {"own_part": _OWN_PART, "all-to-all.own_part": _OWN_PART}
         for protocol, (start, hop, efficiency) in _PROTOCOLS.items():
             if protocol != "nvls" or "in-network" in base.algorithms:
                 ranges |= {
                     f"{protocol}.start": range_in("us", start, 1, 200),
-                    f"{protocol}.hop": range_in(
-                        "us", hop, 0.1, max(hop, _LEAST_HOP_BOUND)
-                    ),
+                    f"{protocol}.hop": range_in("us", hop, 0.1, max(hop, _LEAST_HOP_BOUND)),
                     f"{protocol}.efficiency": Range(efficiency, 0.05, 0.95),
                 }
         values = fit(ranges, partial(_ratios, names[0], rows, base))
@@ -174,9 +159,7 @@ def collectives(folder: Path) -> Iterator[Problem]:
     """
     for name, rows in _nvlink_rows(folder).items():
         yield _scored(name, "NVLink collectives", rows, "auto")
-    for (name,), rows in grouped(
-        read_rows(folder / "nccl-a100-nodes.csv"), "device"
-    ).items():
+    for (name,), rows in grouped(read_rows(folder / "nccl-a100-nodes.csv"), "device").items():
         inside = [row for row in rows if int(row["ranks"]) <= _PER_NODE]
         between = [row for row in rows if int(row["ranks"]) > _PER_NODE]
         for problem in (
@@ -185,9 +168,7 @@ def collectives(folder: Path) -> Iterator[Problem]:
             _scored(name, "Echo 2-16 nodes as a tree", between, "double-binary-tree"),
         ):
             yield problem._replace(is_held_out=np.ones_like(problem.is_held_out))
-        tree = _scored(
-            name, "Echo as a tree, network fitted", between, "double-binary-tree"
-        )
+        tree = _scored(name, "Echo as a tree, network fitted", between, "double-binary-tree")
         yield tree._replace(setup=_NETWORK, times=partial(_on_network, tree))
 
 

@@ -62,10 +62,7 @@ ATTENTION = {
     "attention_sustained": Range(0.6, 0.2, 1.0),
     "attention_tail": Range(0.3, 0.001, 1.0),
 }
-GROUPED = {
-    "grouped_efficiency": Range(0.9, 0.3, 1.0),
-    "grouped_overlap": Range(0.5, 0.001, 1.0),
-}
+GROUPED = {"grouped_efficiency": Range(0.9, 0.3, 1.0), "grouped_overlap": Range(0.5, 0.001, 1.0)}
 _FORMATS = {  # the section, the peak that it is a share of, bytes of an operand
     "fp8": ("fp8", "fp8", 1.0),
     "fp8_block": ("fp8-block", "fp8", 1.0),
@@ -83,9 +80,7 @@ def achieved(name: str, profile: Profile, narrow: str = "bf16") -> Achieved:
 
 def timed_alone(work: Work, rates: Achieved, burst: float) -> Any:
     """Time of a kernel on a cool GPU, which gains `burst` on its power limit."""
-    unlimited = replace(
-        rates.profile, sustained_efficiency=1.0, attention_sustained=0.0
-    )
+    unlimited = replace(rates.profile, sustained_efficiency=1.0, attention_sustained=0.0)
     fast = formula_time(work, replace(rates, profile=unlimited))
     return np.maximum(fast, formula_time(work, rates) - burst)
 
@@ -97,13 +92,7 @@ def _beside(size: Any, rates: Achieved, setup: Values) -> Any:
 
 def _gemm(rows: Any, columns: Any, inner: Any, operand: float | None = None) -> Work:
     return matrix_work(
-        "",
-        rows=rows,
-        columns=columns,
-        inner=inner,
-        batch=1,
-        element=_BF16,
-        operand=operand,
+        "", rows=rows, columns=columns, inner=inner, batch=1, element=_BF16, operand=operand
     )
 
 
@@ -122,17 +111,11 @@ def elementwise(folder: Path) -> Iterator[Problem]:
         hidden = column(rows, "hidden")
         inner = column(rows, "feed_forward") / column(rows, "tensor")
         split = held_out(rows, "hidden", "tokens")
-        for kernel, moved in (
-            ("add", 3 * hidden),
-            ("activation", 3 * inner),
-            ("norm", 2 * hidden),
-        ):
+        for kernel, moved in (("add", 3 * hidden), ("activation", 3 * inner), ("norm", 2 * hidden)):
             predict = partial(_streamed, name, _BF16 * moved * column(rows, "tokens"))
             times = column(rows, f"{kernel}_us") * MICROSECOND
             label = f"element-wise {kernel}"
-            yield Problem(
-                name, "elementwise", label, _VIDUR, {}, {}, predict, times, split
-            )
+            yield Problem(name, "elementwise", label, _VIDUR, {}, {}, predict, times, split)
     operators = read_rows(folder / "elementwise-fp32.csv")
     streams = (row for row in operators if row["function"] in _PASSES)
     for (name,), rows in grouped(streams, "device").items():
@@ -143,15 +126,7 @@ def elementwise(folder: Path) -> Iterator[Problem]:
             predict = partial(_streamed, name, size)
             split = held_out(rows, "rows", "columns")
             yield Problem(
-                name,
-                "elementwise",
-                "element-wise",
-                _NEUSIGHT,
-                _STREAM,
-                {},
-                predict,
-                times,
-                split,
+                name, "elementwise", "element-wise", _NEUSIGHT, _STREAM, {}, predict, times, split
             )
 
 
@@ -159,9 +134,7 @@ def _wide_times(name: str, work: Work, profile: Profile, setup: Values) -> Any:
     return timed_alone(work, achieved(name, profile), setup.get("burst", 0.0))
 
 
-def _narrow_times(
-    name: str, peak: str, work: Work, profile: Profile, setup: Values
-) -> Any:
+def _narrow_times(name: str, peak: str, work: Work, profile: Profile, setup: Values) -> Any:
     rates = achieved(name, profile, peak)
     cast = _beside((_BF16 + 1) * work.rows * work.inner, rates, setup)
     return timed_alone(work, rates, setup["burst"]) + cast
@@ -175,24 +148,13 @@ def gemms(folder: Path) -> Iterator[Problem]:
         timed = median_times(rows), held_out(rows, "columns", "inner")
         if number_format == "bf16":
             predict = partial(_wide_times, name, _gemm(*shape))
-            yield Problem(
-                name,
-                "gemm",
-                "GEMM bf16",
-                AICONFIGURATOR,
-                _GEMM,
-                _BURST,
-                predict,
-                *timed,
-            )
+            yield Problem(name, "gemm", "GEMM bf16", AICONFIGURATOR, _GEMM, _BURST, predict, *timed)
             continue
         section, peak, operand = _FORMATS[number_format]
         work = _gemm(shape[0], shape[1], shape[2], operand)
         predict = partial(_narrow_times, name, peak, work)
         label, setup = f"GEMM {section}", _BURST | _BESIDE
-        yield Problem(
-            name, section, label, AICONFIGURATOR, _NARROW, setup, predict, *timed
-        )
+        yield Problem(name, section, label, AICONFIGURATOR, _NARROW, setup, predict, *timed)
     blocks = read_rows(folder / "block-forward.csv")
     for (name,), rows in grouped(blocks, "device").items():
         if ("bf16", name) not in tables:
@@ -212,15 +174,7 @@ def _block_gemms(name: str, rows: Sequence[Row]) -> Problem:
     split = np.tile(held_out(rows, "feed_forward", "tensor"), 2)
     predict = partial(_wide_times, name, work)
     return Problem(
-        name,
-        "gemm",
-        "GEMM bf16",
-        _VIDUR,
-        _GEMM,
-        {},
-        predict,
-        times * MICROSECOND,
-        split,
+        name, "gemm", "GEMM bf16", _VIDUR, _GEMM, {}, predict, times * MICROSECOND, split
     )
 
 
@@ -235,16 +189,12 @@ def _attention_work(rows: Sequence[Row]) -> Work:
         works += kernel.forward(Share(float(row["batch"])))
     pairs = [work.attended for work in works]
     fields = ("heads", "filled", "flop", "functions", "moved")
-    stacked: Any = {
-        key: np.array([getattr(each, key) for each in pairs]) for key in fields
-    }
+    stacked: Any = {key: np.array([getattr(each, key) for each in pairs]) for key in fields}
     tokens = column(rows, "tokens")
     return replace(works[0], rows=tokens, columns=tokens, attended=Attended(**stacked))
 
 
-def _attention_times(
-    name: str, work: Work, cached: Any, profile: Profile, setup: Values
-) -> Any:
+def _attention_times(name: str, work: Work, cached: Any, profile: Profile, setup: Values) -> Any:
     rates = achieved(name, profile)
     return timed_alone(work, rates, setup["burst"]) + _beside(cached, rates, setup)
 
@@ -290,9 +240,7 @@ def experts(folder: Path) -> Iterator[Problem]:
         local = count / column(rows, "expert_ranks")
         works = [
             replace(
-                matrix_work(
-                    "", rows=tokens, columns=n, inner=k, batch=local, element=_BF16
-                ),
+                matrix_work("", rows=tokens, columns=n, inner=k, batch=local, element=_BF16),
                 kind="grouped",
             )
             for n, k in ((2 * width, hidden), (hidden, width))

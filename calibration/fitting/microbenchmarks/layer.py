@@ -11,24 +11,13 @@ import numpy as np
 import tomlkit
 
 from rehearsal.calibration.fitting.microbenchmarks import collectives, kernels
-from rehearsal.calibration.fitting.microbenchmarks.problem import (
-    Numbers,
-    Problem,
-    Values,
-    fit,
-)
+from rehearsal.calibration.fitting.microbenchmarks.problem import Numbers, Problem, Values, fit
 from rehearsal.calibration.fitting.microbenchmarks.training_kernels import (
     PUBLISHED_IN,
     training_kernels,
 )
 from rehearsal.topologies.catalogue import device
-from rehearsal.topologies.kernel_rates import (
-    FORMAT,
-    Rates,
-    Sections,
-    hardware_fields,
-    with_fields,
-)
+from rehearsal.topologies.kernel_rates import FORMAT, Rates, Sections, hardware_fields, with_fields
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
 
@@ -79,9 +68,7 @@ class Score(NamedTuple):
 def _profile(problem: Problem, rates: Rates) -> Profile:
     """A section's name is also the precision or attention kernel that selects it."""
     board, section = device(problem.device), problem.section
-    if "attention_backward" in problem.ranges and section not in rates.get(
-        board.name, {}
-    ):
+    if "attention_backward" in problem.ranges and section not in rates.get(board.name, {}):
         section = ""  # the forward pass is that of the kernel that was measured
     is_format = "narrow_efficiency" in problem.ranges
     fields = hardware_fields(board, section if is_format else "bf16", section, rates)
@@ -116,9 +103,7 @@ def _solve(problem: Problem, rates: _Fitted) -> Values:
     return {key: values[key] for key in problem.setup}
 
 
-def fit_layer(
-    folder: Path, progress: Callable[[str], None]
-) -> tuple[Rates, list[Score]]:
+def fit_layer(folder: Path, progress: Callable[[str], None]) -> tuple[Rates, list[Score]]:
     """Coefficients from the tables in a folder, and their errors."""
     rates: _Fitted = {}
     progress("NVLink")
@@ -165,11 +150,7 @@ def _score(problem: Problem, setup: Values, unfitted: float, rates: Rates) -> Sc
     own, inherited = _profile(problem, rates), _profile(problem, others)
     fitted, in_step, alien = (
         _ratios(problem, profile, values)[problem.is_held_out]
-        for profile, values in (
-            (own, setup),
-            (own, {**setup, "burst": 0.0}),
-            (inherited, setup),
-        )
+        for profile, values in ((own, setup), (own, {**setup, "burst": 0.0}), (inherited, setup))
     )
     return Score(
         label=problem.label,

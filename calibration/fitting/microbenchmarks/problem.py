@@ -23,9 +23,7 @@ Numbers = NDArray[np.float64]
 MICROSECOND = parse_quantity("1 us", "s")
 _LIBRARIES = ("sglang_us", "trtllm_us", "vllm_us")
 _LOSS_SCALE = 0.05  # log errors beyond it count linearly
-_PRIOR = (
-    0.03  # weight of a value's log distance from its start, against one row's error
-)
+_PRIOR = 0.03  # weight of a value's log distance from its start, against one row's error
 _HELD_OUT = 3  # one shape in so many
 
 
@@ -100,9 +98,7 @@ def held_out(rows: Sequence[Row], *shape: str) -> NDArray[np.bool_]:
     return np.array([zlib.crc32(name.encode()) % _HELD_OUT == 0 for name in names])
 
 
-def fit(
-    ranges: Mapping[str, Range], ratios: Callable[[Values], Numbers]
-) -> dict[str, float]:
+def fit(ranges: Mapping[str, Range], ratios: Callable[[Values], Numbers]) -> dict[str, float]:
     """Values that bring predicted ÷ measured closest to one, to four digits."""
     start, low, high = np.log(np.array(list(ranges.values()))).T
 
@@ -111,12 +107,7 @@ def fit(
         return np.concatenate([np.log(ratios(values)), _PRIOR * (logs - start)])
 
     solution = least_squares(
-        residuals,
-        start,
-        bounds=(low, high),
-        loss="soft_l1",
-        f_scale=_LOSS_SCALE,
-        ftol=1e-5,
+        residuals, start, bounds=(low, high), loss="soft_l1", f_scale=_LOSS_SCALE, ftol=1e-5
     )
     found = zip(ranges, np.exp(solution.x), strict=True)
     return {name: float(f"{value:.4g}") for name, value in found}

@@ -17,11 +17,7 @@ from rehearsal.calibration.fitting.kernels import (
     measured_time,
     product_works,
 )
-from rehearsal.calibration.fitting.microbenchmarks.kernels import (
-    ATTENTION,
-    GROUPED,
-    achieved,
-)
+from rehearsal.calibration.fitting.microbenchmarks.kernels import ATTENTION, GROUPED, achieved
 from rehearsal.calibration.fitting.microbenchmarks.problem import (
     Numbers,
     Problem,
@@ -53,9 +49,7 @@ _SHORTEST = 1e-4  # these were timed from Python, whose calls outlast shorter ke
 _MEASURED_FORWARD = {("ampere", "flash-2"), ("hopper", "cudnn"), ("blackwell", "cudnn")}
 
 
-def _times(
-    name: str, works: Sequence[Sequence[Work]], profile: Profile, _: Values
-) -> Numbers:
+def _times(name: str, works: Sequence[Sequence[Work]], profile: Profile, _: Values) -> Numbers:
     rates = achieved(name, profile)
     return np.array([sum(formula_time(work, rates) for work in row) for row in works])
 

@@ -136,9 +136,7 @@ def _forgotten(line: Line, left: list[Line]) -> Iterator[None]:
             left.remove(line)
 
 
-def _lines(
-    keys: SynchronizationSection, groups: Groups, count: int, seed: int
-) -> Iterator[Line]:
+def _lines(keys: SynchronizationSection, groups: Groups, count: int, seed: int) -> Iterator[Line]:
     """Lines of this worker to those whom it asks, or who ask it."""
     graph = neighbors_of(keys.neighbors, count, seed)
     for asking, asked in product(range(1, count, 2), range(0, count, 2)):

@@ -85,8 +85,7 @@ def load(path: Path, plan: Plan) -> Checkpoint:
     sizes = {row.size for rows in states.values() for row in rows.values()}
     if not sizes <= {1, count}:
         raise UnrunnableError(
-            f"--resume {path}: the saved states do not match a model with {count:,}"
-            " parameters"
+            f"--resume {path}: the saved states do not match a model with {count:,} parameters"
         )
     return Checkpoint(steps, found, states)
 

@@ -19,10 +19,7 @@ from rehearsal.calibration.torch_engine.apart.lines import (
     Lines,
 )
 from rehearsal.calibration.torch_engine.apart.states import Rows, joined
-from rehearsal.calibration.torch_engine.compression.codecs import (
-    Codec,
-    gradient_encoder,
-)
+from rehearsal.calibration.torch_engine.compression.codecs import Codec, gradient_encoder
 from rehearsal.simulator.planning.tables.index import SynchronizationSection
 
 

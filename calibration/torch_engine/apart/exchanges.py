@@ -85,18 +85,14 @@ def _of_workers(
 ) -> _WithServers:
     """Adapter for an exchange that also needs the number of workers."""
 
-    def exchange(
-        whole: Plan, _: nn.Module, own: _Parameters, client: Client
-    ) -> Exchange:
+    def exchange(whole: Plan, _: nn.Module, own: _Parameters, client: Client) -> Exchange:
         workers = whole.world_size // devices_each(whole)
         return kind(whole.synchronization, own, client, workers)
 
     return exchange
 
 
-def _vectors(
-    whole: Plan, network: nn.Module, _: _Parameters, client: Client
-) -> Exchange:
+def _vectors(whole: Plan, network: nn.Module, _: _Parameters, client: Client) -> Exchange:
     return Vectors(whole, network, client)
 
 
@@ -114,9 +110,7 @@ WITH_SERVERS: Mapping[Scheme, WithServers] = {
     "stale-synchronous": WithServers(_of_workers(StaleSynchronous), rules.bounded),
     "backup-workers": WithServers(_of_parameters(Downpour), rules.fastest),
     "elastic-averaging": WithServers(_of_workers(ElasticAveraging), rules.counting),
-    "asynchronous-diloco": WithServers(
-        _of_parameters(AsynchronousDiloco), rules.quorum
-    ),
+    "asynchronous-diloco": WithServers(_of_parameters(AsynchronousDiloco), rules.quorum),
     "project-adam": WithServers(_vectors, rules.counting),
 }
 
@@ -149,6 +143,4 @@ def served_exchange_of(
         parameters: that this device pushes and pulls.
         client: of the servers.
     """
-    return WITH_SERVERS[whole.synchronization.scheme].exchange(
-        whole, network, parameters, client
-    )
+    return WITH_SERVERS[whole.synchronization.scheme].exchange(whole, network, parameters, client)

@@ -59,9 +59,7 @@ class LayerMeans:
             self._means.append(Means(always, own, group))
             layer.register_forward_pre_hook(partial(self._await, number))
             for parameter in own:
-                parameter.register_post_accumulate_grad_hook(
-                    partial(self._note, number)
-                )
+                parameter.register_post_accumulate_grad_hook(partial(self._note, number))
         optimizer.param_groups = list(self._groups)
         self._left = self._gradients()
         self._place = 1  # of the step under way in its period

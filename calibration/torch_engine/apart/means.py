@@ -33,15 +33,11 @@ from rehearsal.simulator.planning.tables.schemes import (
 _KEPT = 0.5  # of what a worker has learnt while a mean was on its way
 
 
-def outer_step(
-    keys: SynchronizationSection, common: nn.Parameter
-) -> torch.optim.Optimizer:
+def outer_step(keys: SynchronizationSection, common: nn.Parameter) -> torch.optim.Optimizer:
     """Optimizer that moves common parameters along the mean change of workers."""
     if not keys.spec.has_outer_step:
         return torch.optim.SGD([common], lr=1.0)
-    return torch.optim.SGD(
-        [common], lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True
-    )
+    return torch.optim.SGD([common], lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True)
 
 
 class Fragment(NamedTuple):
@@ -62,12 +58,7 @@ class Fragment(NamedTuple):
 class PostLocal:
     """Means of all in every step at first, and periodic ones afterwards."""
 
-    def __init__(
-        self,
-        keys: SynchronizationSection,
-        each: Exchange,
-        later: Exchange,
-    ) -> None:
+    def __init__(self, keys: SynchronizationSection, each: Exchange, later: Exchange) -> None:
         """Begin with the first.
 
         Args:
@@ -154,9 +145,7 @@ class Means:
             return
         numbers = read(self._parameters)
         parts = numbers.split(self._sizes)
-        for place, (fragment, own) in enumerate(
-            zip(self._fragments, parts, strict=True)
-        ):
+        for place, (fragment, own) in enumerate(zip(self._fragments, parts, strict=True)):
             is_late = fragment.due != fragment.taken
             if is_late and fragment.taken == done and place in self._sums:
                 self._take(place, own)
@@ -194,9 +183,7 @@ class Means:
         """Leave no mean under way, which others may wait for."""
         self.settle()
 
-    def _begun(
-        self, fragment: Fragment, own: torch.Tensor
-    ) -> tuple[torch.Tensor, Pending]:
+    def _begun(self, fragment: Fragment, own: torch.Tensor) -> tuple[torch.Tensor, Pending]:
         """Mean change of all workers, as soon as it is there."""
         return self._sum((fragment.common.detach() - own) / self._group.size())
 

@@ -98,8 +98,7 @@ class Owned(list[nn.Parameter]):
         sent = [[elements(each).flatten() for each in own] for own in self._sent]
         targets = [[elements(each) for each in own] for own in self._received]
         sizes, lengths = (
-            [sum(each.numel() for each in own) for own in side]
-            for side in (targets, sent)
+            [sum(each.numel() for each in own) for own in side] for side in (targets, sent)
         )
         leaving = torch.cat([self._empty, *(each for own in sent for each in own)])
         arriving = self._empty.new_empty(sum(sizes))
@@ -123,9 +122,7 @@ def _starts(model: Model) -> dict[str, int]:
     return starts
 
 
-def _holders(
-    keys: Iterable[Hashable], control: dist.ProcessGroup
-) -> dict[Any, list[int]]:
+def _holders(keys: Iterable[Hashable], control: dist.ProcessGroup) -> dict[Any, list[int]]:
     """The devices that hold each shard, in the same order on all of them."""
     gathered: list[Any] = [None] * control.size()
     dist.all_gather_object(gathered, list(keys), group=control)

@@ -59,9 +59,7 @@ def connect_partitions(whole: Plan, groups: Groups) -> list[Feed]:
 class Partition(Together):
     """The client of one device, whose vectors hold the elements that it owns."""
 
-    def __init__(
-        self, lines: Lines, control: dist.ProcessGroup, feeds: Sequence[Feed]
-    ) -> None:
+    def __init__(self, lines: Lines, control: dist.ProcessGroup, feeds: Sequence[Feed]) -> None:
         """Keep the connections; `control` is the group of the replica's devices."""
         super().__init__(lines, control, control)
         self._feeds, self._devices = feeds, control.size()
@@ -130,9 +128,7 @@ class PartitionChannel:
         parts = [torch.empty(len(each), dtype=self._dtype) for each in self._indices]
         _wait(list(map(Feed.receive, self._feeds, parts)))
         arrived = torch.cat(parts)
-        return torch.empty_like(arrived).index_copy_(
-            0, torch.cat(self._indices), arrived
-        )
+        return torch.empty_like(arrived).index_copy_(0, torch.cat(self._indices), arrived)
 
     def send(self, values: Tensor) -> None:
         """Send every partition its elements of the server's shard."""

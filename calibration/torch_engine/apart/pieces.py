@@ -28,9 +28,7 @@ class Piece(NamedTuple):
     matrix: Linear | None
 
 
-def pieces_of(
-    model: Model, servers: int, *, is_whole: bool = False
-) -> list[list[Piece]]:
+def pieces_of(model: Model, servers: int, *, is_whole: bool = False) -> list[list[Piece]]:
     """Pieces of a network by the server that keeps them, in order.
 
     Args:

@@ -7,11 +7,7 @@ from collections.abc import Iterator
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.node_devices import EVEN
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.workers import (
-    is_model_parallel,
-    threads_on,
-    workers_on,
-)
+from rehearsal.simulator.planning.workers import is_model_parallel, threads_on, workers_on
 from rehearsal.simulator.prediction.runs.own_steps import worker_plan
 from rehearsal.simulator.prediction.runs.schemes.table import SCHEMES
 
@@ -74,11 +70,7 @@ def apart_faults(whole: Plan) -> Iterator[Fault]:
     yield from _device_faults(whole)
     servers = keys.servers or whole.cluster.nodes
     is_sharded = keys.has_central_servers and servers > 1
-    if (
-        whole.training.optimizer == "lbfgs"
-        and is_sharded
-        and keys.scheme != "sandblaster"
-    ):
+    if whole.training.optimizer == "lbfgs" and is_sharded and keys.scheme != "sandblaster":
         problem = f"L-BFGS sharded across {servers} asynchronous servers {_BEYOND}"
         remedy = "set it to 1, use sandblaster, or choose another optimizer"
         involved = ("training.optimizer",)
@@ -91,9 +83,7 @@ def apart_faults(whole: Plan) -> Iterator[Fault]:
         problem = f"overlapping the gossip exchange with the training step {_BEYOND}"
         yield Fault("synchronization.prefetch", problem, "set it to 0")
     if keys.exchange == "sgp" and keys.neighbors in _UNBALANCED:
-        problem = (
-            f"SGP on a {keys.neighbors} graph, where workers have unequal weights, "
-        )
+        problem = f"SGP on a {keys.neighbors} graph, where workers have unequal weights, "
         remedy = "allowed: ring, exponential, complete"
         yield Fault("synchronization.neighbors", problem + _BEYOND, remedy)
 
@@ -135,9 +125,7 @@ def _layer_faults(whole: Plan) -> Iterator[Fault]:
     }
     for name in (name for name, is_there in beside.items() if is_there):
         yield Fault(
-            key,
-            f"layer-wise parameter averaging combined with {name} {_BEYOND}",
-            "remove the key",
+            key, f"layer-wise parameter averaging combined with {name} {_BEYOND}", "remove the key"
         )
 
 

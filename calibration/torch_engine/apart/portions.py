@@ -35,13 +35,10 @@ class Replica(Apart):
         batch = whole_batch(self.whole, self.local.model, self.done)
         count = keys.portions or plan.world_size // self.plan.world_size
         data = self.plan.parallelism.data  # ranks that share each portion
-        inputs, targets = (
-            cut(values, count * data)[self.groups.data :: data] for values in batch
-        )
+        inputs, targets = (cut(values, count * data)[self.groups.data :: data] for values in batch)
         dtype = FORMATS[plan.training.precision]
         portions = [
-            (in_format(each, dtype), wanted)
-            for each, wanted in zip(inputs, targets, strict=True)
+            (in_format(each, dtype), wanted) for each, wanted in zip(inputs, targets, strict=True)
         ]
         return partial(self._do_batch, portions)
 

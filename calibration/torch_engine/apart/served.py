@@ -21,10 +21,7 @@ class Downpour:
     """Sums of gradients for servers, which step; see `Exchange`."""
 
     def __init__(
-        self,
-        keys: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: Client,
+        self, keys: SynchronizationSection, parameters: Sequence[nn.Parameter], client: Client
     ) -> None:
         """Begin with no gradient.
 
@@ -137,10 +134,7 @@ class AsynchronousDiloco:
     """Changes for servers, which take outer steps along them; see `Exchange`."""
 
     def __init__(
-        self,
-        keys: SynchronizationSection,
-        parameters: Sequence[nn.Parameter],
-        client: Client,
+        self, keys: SynchronizationSection, parameters: Sequence[nn.Parameter], client: Client
     ) -> None:
         """Note what all workers begin with.
 

@@ -36,17 +36,9 @@ from rehearsal.calibration.torch_engine.apart.lines import (
 )
 from rehearsal.calibration.torch_engine.apart.means import outer_step
 from rehearsal.calibration.torch_engine.apart.partitions import Feed, PartitionChannel
-from rehearsal.calibration.torch_engine.apart.pieces import (
-    formed,
-    pieces_of,
-    pushed_size,
-)
+from rehearsal.calibration.torch_engine.apart.pieces import formed, pieces_of, pushed_size
 from rehearsal.calibration.torch_engine.apart.sharded_lbfgs import ShardedLbfgs
-from rehearsal.calibration.torch_engine.apart.states import (
-    part_of,
-    read_states,
-    write_states,
-)
+from rehearsal.calibration.torch_engine.apart.states import part_of, read_states, write_states
 from rehearsal.calibration.torch_engine.building import FORMATS
 from rehearsal.calibration.torch_engine.compression.codecs import gradient_codec
 from rehearsal.calibration.torch_engine.optimizers import make_optimizer, optimizer_kind
@@ -281,10 +273,7 @@ def _optimizer(
 
 
 def _channels(
-    keys: SynchronizationSection,
-    lines: Lines,
-    feeds: Sequence[Feed],
-    like: torch.Tensor,
+    keys: SynchronizationSection, lines: Lines, feeds: Sequence[Feed], like: torch.Tensor
 ) -> Iterator[Channel]:
     """The channel of each worker, whose pushes decode to a vector like that one."""
     devices = len(feeds) // len(lines.own)

@@ -25,9 +25,7 @@ _LEAST_CURVATURE = 1e-10  # of a pair that is kept, as in torch
 class ShardedLbfgs(torch.optim.LBFGS):
     """The optimizer of one server's shard; all servers must step together."""
 
-    def __init__(
-        self, shard: nn.Parameter, servers: dist.ProcessGroup, **settings: Any
-    ) -> None:
+    def __init__(self, shard: nn.Parameter, servers: dist.ProcessGroup, **settings: Any) -> None:
         """Start with an empty history; `settings` are those of torch's L-BFGS."""
         super().__init__([shard], **settings)
         self._shard, self._servers = shard, servers

@@ -77,9 +77,7 @@ def joined(parts: Sequence[Rows], division: Division) -> Rows:
     return {
         name: np.max([part[name] for part in parts])
         if name == _COUNT
-        else division.in_a_row(
-            torch.cat([torch.from_numpy(part[name]) for part in parts])
-        ).numpy()
+        else division.in_a_row(torch.cat([torch.from_numpy(part[name]) for part in parts])).numpy()
         for name in sorted(names)
     }
 
@@ -93,8 +91,6 @@ def part_of(rows: Rows, division: Division, number: int) -> Rows:
         number: of the part.
     """
     return {
-        name: row
-        if name == _COUNT
-        else division.parts(torch.from_numpy(row))[number].numpy()
+        name: row if name == _COUNT else division.parts(torch.from_numpy(row))[number].numpy()
         for name, row in rows.items()
     }

@@ -43,9 +43,7 @@ def make_words(
 class Together(Client):
     """A client on each device of a worker, of which the first alone has lines."""
 
-    def __init__(
-        self, lines: Lines, numbers: dist.ProcessGroup, words: dist.ProcessGroup
-    ) -> None:
+    def __init__(self, lines: Lines, numbers: dist.ProcessGroup, words: dist.ProcessGroup) -> None:
         """Begin with nothing sent.
 
         Args:

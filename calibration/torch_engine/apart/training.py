@@ -10,10 +10,7 @@ from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.copies import connect_copies
 from rehearsal.calibration.torch_engine.apart.lines import connect
 from rehearsal.calibration.torch_engine.apart.ownership import WorkerGroups
-from rehearsal.calibration.torch_engine.apart.partitions import (
-    Partition,
-    connect_partitions,
-)
+from rehearsal.calibration.torch_engine.apart.partitions import Partition, connect_partitions
 from rehearsal.calibration.torch_engine.apart.plans import devices_each, has_shards
 from rehearsal.calibration.torch_engine.apart.portions import Replica
 from rehearsal.calibration.torch_engine.apart.servers import Server

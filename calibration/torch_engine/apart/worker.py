@@ -20,10 +20,7 @@ from rehearsal.calibration.torch_engine.apart.beside import Beside
 from rehearsal.calibration.torch_engine.apart.checkpoint import Checkpoint, save
 from rehearsal.calibration.torch_engine.apart.client import Client
 from rehearsal.calibration.torch_engine.apart.exchange import Exchange, begin_with
-from rehearsal.calibration.torch_engine.apart.exchanges import (
-    exchange_of,
-    served_exchange_of,
-)
+from rehearsal.calibration.torch_engine.apart.exchanges import exchange_of, served_exchange_of
 from rehearsal.calibration.torch_engine.apart.layer_means import LayerMeans
 from rehearsal.calibration.torch_engine.apart.means import Means
 from rehearsal.calibration.torch_engine.apart.neighbors import AmongNeighbors
@@ -31,11 +28,7 @@ from rehearsal.calibration.torch_engine.apart.ownership import Owned, WorkerGrou
 from rehearsal.calibration.torch_engine.apart.partitions import Partition
 from rehearsal.calibration.torch_engine.apart.plans import devices_each
 from rehearsal.calibration.torch_engine.apart.servers import optimizer_name
-from rehearsal.calibration.torch_engine.apart.states import (
-    Moved,
-    read_states,
-    write_states,
-)
+from rehearsal.calibration.torch_engine.apart.states import Moved, read_states, write_states
 from rehearsal.calibration.torch_engine.apart.threads import SharedWeights
 from rehearsal.calibration.torch_engine.apart.timing import begin_later
 from rehearsal.calibration.torch_engine.batches import own_batch
@@ -210,10 +203,7 @@ class Apart(Trainer):
         """The next period, its samples at hand; before it workers keep, in turn."""
         self.keep_in_turn(number)
         steps = range(self.done, self.done + self._period)
-        samples = {
-            step: own_batch(self.whole, self.local, self._in_batch, step)
-            for step in steps
-        }
+        samples = {step: own_batch(self.whole, self.local, self._in_batch, step) for step in steps}
         return partial(self._do, samples)
 
     def _do(self, samples: dict[int, tuple[Any, Any]]) -> None:
@@ -254,9 +244,7 @@ class Apart(Trainer):
         return found
 
     @override
-    def report(
-        self, recorder: Recorder, times: tuple[Seconds, ...], spans: Spans
-    ) -> Report:
+    def report(self, recorder: Recorder, times: tuple[Seconds, ...], spans: Spans) -> Report:
         """Report of the run: times and FLOP of a step, and messages of a period."""
         steps = tuple(time / self._period for time in times)
         whole = super().report(recorder, steps, spans)

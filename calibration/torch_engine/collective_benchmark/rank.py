@@ -106,9 +106,7 @@ def _native(pattern: str, buffer: Tensor, member: Member) -> Callable[[], Tensor
     return run
 
 
-def _expected(
-    pattern: str, data: Callable[[int], Tensor], member: Member
-) -> Tensor | None:
+def _expected(pattern: str, data: Callable[[int], Tensor], member: Member) -> Tensor | None:
     """This rank's result, computed without communication; None if it is undefined."""
     if pattern in _ONLY_AT_ROOT and member.rank:
         return None

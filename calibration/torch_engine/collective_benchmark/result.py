@@ -7,16 +7,9 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
-from rehearsal.calibration.torch_engine.collective_benchmark.task import (
-    ELEMENT,
-    Operation,
-    Timed,
-)
+from rehearsal.calibration.torch_engine.collective_benchmark.task import ELEMENT, Operation, Timed
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.prediction.collective_benchmark.result import (
-    CollectiveResult,
-    bus_factor,
-)
+from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult, bus_factor
 from rehearsal.topologies.units import Bytes, Seconds, format_quantity, number_in
 
 _COLUMNS = "{:>12}  {:>12}  {:>8}  {:>6}  {:>6}  {:>9}  {:>6}  {:>6}  {:>6}"

@@ -45,9 +45,7 @@ _DEFAULTS = Options()
 _BUFFERS = 5  # per rank: input, output, the expected result and temporaries
 
 
-def run_collective(
-    plan: CollectivePlan, options: Options = _DEFAULTS
-) -> MeasuredCollective:
+def run_collective(plan: CollectivePlan, options: Options = _DEFAULTS) -> MeasuredCollective:
     """Run a collective on local ranks, or on those of torchrun or srun.
 
     The size is rounded down to whole fp32 elements per rank and call.
@@ -112,9 +110,7 @@ def _reports(task: Benchmark, ranks: int, options: Options) -> list[RankReport]:
         with World(slots(ranks), limits=limits) as world:
             return world.run(work, backend=backend)
     if launch.size != ranks:
-        raise UnrunnableError(
-            f"the plan needs {ranks} ranks; {launch.size} were started"
-        )
+        raise UnrunnableError(f"the plan needs {ranks} ranks; {launch.size} were started")
     launched = LaunchedWorld(launch, options.patience)
     reports = launched.run(work, _checked_backend(task, ranks, options, launched))
     return launched.all_gather(reports)[0] or []

@@ -6,12 +6,7 @@ blocks to whom; `carry_out` makes them point-to-point operations of torch, and
 """
 
 from rehearsal.calibration.torch_engine.collectives.execution import carry_out
-from rehearsal.calibration.torch_engine.collectives.parts import (
-    Part,
-    Turn,
-    own_part,
-    turns,
-)
+from rehearsal.calibration.torch_engine.collectives.parts import Part, Turn, own_part, turns
 from rehearsal.calibration.torch_engine.collectives.patterns import perform
 from rehearsal.calibration.torch_engine.collectives.peers import Peers
 

@@ -52,9 +52,7 @@ class Own(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def own_part(
-    row: Algorithm, num_ranks: int, size: Bytes, options: Options, place: int
-) -> Own:
+def own_part(row: Algorithm, num_ranks: int, size: Bytes, options: Options, place: int) -> Own:
     """Part of a participant in a collective; worked out once.
 
     Args:
@@ -84,10 +82,7 @@ def turns(steps: Iterable[Step], place: int) -> Iterator[Turn]:
         adds = step.adds.tolist()
         for repetition in range(step.round.count):
             rows = step.blocks(repetition)
-            blocks = {
-                k: tuple(rows[k][rows[k] != NO_BLOCK].tolist())
-                for k in {*going, *coming}
-            }
+            blocks = {k: tuple(rows[k][rows[k] != NO_BLOCK].tolist()) for k in {*going, *coming}}
             yield Turn(
                 tuple(Part(receiver[k], blocks[k], adds[k]) for k in going),
                 tuple(Part(sender[k], blocks[k], adds[k]) for k in coming),

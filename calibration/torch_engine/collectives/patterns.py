@@ -36,11 +36,7 @@ from rehearsal.simulator.cost_models.collectives.rounds import Step
 
 
 def perform(
-    row: Algorithm,
-    tensor: Tensor,
-    peers: Peers,
-    num_ranks: int,
-    options: Options = DEFAULTS,
+    row: Algorithm, tensor: Tensor, peers: Peers, num_ranks: int, options: Options = DEFAULTS
 ) -> Tensor:
     """Carry out a collective and return what it gives this participant.
 
@@ -57,8 +53,7 @@ def perform(
     """
     if row.is_in_switch:
         raise ValueError(
-            f"{row.pattern} with algorithm {row.name} needs in-network reduction"
-            " (SHARP or NVLS)"
+            f"{row.pattern} with algorithm {row.name} needs in-network reduction (SHARP or NVLS)"
         )
     begin, size, end = _FORMS[row.pattern]
     part = own_part(row, num_ranks, size(tensor, num_ranks), options, peers.place)
@@ -76,24 +71,18 @@ def _bytes_of_all(tensor: Tensor, num_ranks: int) -> float:
     return num_ranks * _bytes(tensor, num_ranks)
 
 
-def _same(
-    tensor: Tensor, _peers: Peers, _num_ranks: int, _steps: Sequence[Step]
-) -> Tensor:
+def _same(tensor: Tensor, _peers: Peers, _num_ranks: int, _steps: Sequence[Step]) -> Tensor:
     return tensor
 
 
-def _as_block(
-    tensor: Tensor, peers: Peers, num_ranks: int, _steps: Sequence[Step]
-) -> Tensor:
+def _as_block(tensor: Tensor, peers: Peers, num_ranks: int, _steps: Sequence[Step]) -> Tensor:
     """The whole with only the own block filled; of an all-to-all, its row."""
     buffer = tensor.new_zeros(num_ranks * len(tensor))
     cut(buffer, num_ranks)[peers.place].copy_(tensor)
     return buffer
 
 
-def _as_sent(
-    tensor: Tensor, peers: Peers, _num_ranks: int, steps: Sequence[Step]
-) -> Tensor:
+def _as_sent(tensor: Tensor, peers: Peers, _num_ranks: int, steps: Sequence[Step]) -> Tensor:
     """A row for each send of an exchange, with the own ones filled."""
     if not steps:
         return tensor.new_zeros(0)

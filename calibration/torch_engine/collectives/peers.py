@@ -54,21 +54,14 @@ class Peers:
         return self._group.send([tensor], self.members[peer], self.tag)
 
     def exchange(
-        self,
-        receives: Sequence[tuple[int, Tensor]],
-        sends: Sequence[tuple[int, Tensor]],
+        self, receives: Sequence[tuple[int, Tensor]], sends: Sequence[tuple[int, Tensor]]
     ) -> list[Any]:
         """Begin receives and sends by peer as one batch, which NCCL runs together."""
         for peer, tensor in sends:
             self._count(peer, tensor)
         calls = [
-            distributed.P2POp(
-                call, tensor, None, self._group, self.tag, self.members[peer]
-            )
-            for call, pairs in (
-                (distributed.irecv, receives),
-                (distributed.isend, sends),
-            )
+            distributed.P2POp(call, tensor, None, self._group, self.tag, self.members[peer])
+            for call, pairs in ((distributed.irecv, receives), (distributed.isend, sends))
             for peer, tensor in pairs
         ]
         return distributed.batch_isend_irecv(calls) if calls else []

@@ -15,10 +15,7 @@ from torch import nn
 from rehearsal.calibration.torch_engine.compression import reductions
 from rehearsal.calibration.torch_engine.compression.codecs import gradient_encoder
 from rehearsal.calibration.torch_engine.compression.reductions import Reduction
-from rehearsal.calibration.torch_engine.compression.torch_hooks import (
-    PowerSgd,
-    cast_sum,
-)
+from rehearsal.calibration.torch_engine.compression.torch_hooks import PowerSgd, cast_sum
 from rehearsal.calibration.torch_engine.groups import Groups
 from rehearsal.simulator.lowering.replicas.compressed_sums import summing_first
 from rehearsal.simulator.planning.plan import Plan
@@ -39,9 +36,7 @@ def compressed_sum(
     return partial(reductions.between_nodes, across, groups.group("shard"))
 
 
-def _over(
-    group: dist.ProcessGroup, keys: SynchronizationSection, dtype: torch.dtype
-) -> Reduction:
+def _over(group: dist.ProcessGroup, keys: SynchronizationSection, dtype: torch.dtype) -> Reduction:
     encoder = partial(gradient_encoder, keys, dtype)
     match keys.compression:
         case "fp16" | "bf16":

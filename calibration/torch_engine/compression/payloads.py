@@ -17,11 +17,7 @@ from torch import Tensor
 
 from rehearsal.calibration.torch_engine.carried import count
 from rehearsal.calibration.torch_engine.compression.codecs import HALF_DTYPES, Integers
-from rehearsal.calibration.torch_engine.compression.reductions import (
-    Pending,
-    Steps,
-    by_owners,
-)
+from rehearsal.calibration.torch_engine.compression.reductions import Pending, Steps, by_owners
 
 _FLOATS = {"fp32": torch.float32, **HALF_DTYPES}
 _BITS = {"int8": 8, "int4": 4}

@@ -15,11 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from rehearsal.calibration.torch_engine.carried import carried_by
-from rehearsal.calibration.torch_engine.compression.codecs import (
-    Codec,
-    as_bytes,
-    from_bytes,
-)
+from rehearsal.calibration.torch_engine.compression.codecs import Codec, as_bytes, from_bytes
 
 Steps = Iterator[Any]
 Reduction = Callable[[Tensor], Steps]

@@ -55,17 +55,12 @@ class PowerSgd:
     The bucket has its matrices first. Vectors follow, and are sent uncompressed.
     """
 
-    def __init__(
-        self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup
-    ) -> None:
+    def __init__(self, rank: int, shapes: Sequence[torch.Size], group: dist.ProcessGroup) -> None:
         """Prepare for a bucket with tensors of these shapes."""
         self._group = group
         self._matrices = [shape for shape in shapes if len(shape) > 1]
         self._state = powerSGD_hook.PowerSGDState(
-            _Blocking(group),
-            rank,
-            min_compression_rate=0,
-            orthogonalization_epsilon=_EPSILON,
+            _Blocking(group), rank, min_compression_rate=0, orthogonalization_epsilon=_EPSILON
         )
         # Torch starts late because DDP rebuilds its buckets; these never change.
         self._state.iter = self._state.start_powerSGD_iter

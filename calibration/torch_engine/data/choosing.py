@@ -16,12 +16,7 @@ from rehearsal.calibration.torch_engine.data.folders import Folders
 from rehearsal.calibration.torch_engine.data.tokens import Tokens, least_tokens
 from rehearsal.models.model import Model
 from rehearsal.models.operators import Embedding
-from rehearsal.models.samples import (
-    first_operator,
-    loss_kind,
-    rows_and_classes,
-    sample_shape,
-)
+from rehearsal.models.samples import first_operator, loss_kind, rows_and_classes, sample_shape
 from rehearsal.simulator.errors import PlanError
 from rehearsal.topologies.units import Count
 
@@ -29,9 +24,7 @@ Samples = Tokens | Folders
 """Samples of a run; `inputs` and `targets` read those at some places of its order."""
 
 
-def samples_of(
-    path: Path, model: Model, batch: Count, steps: Count, seed: int
-) -> Samples:
+def samples_of(path: Path, model: Model, batch: Count, steps: Count, seed: int) -> Samples:
     """Samples that a run reads.
 
     Args:
@@ -49,18 +42,11 @@ def samples_of(
     if first:
         raise PlanError(first)
     if offered.count < batch:
-        problem = (
-            f"{path} has {offered.count} samples, but a global batch needs {batch}"
-        )
+        problem = f"{path} has {offered.count} samples, but a global batch needs {batch}"
         if isinstance(offered, Tokens):
             least = least_tokens(offered.length, batch)
-            problem += (
-                f" samples of {offered.length} tokens (at least {least} tokens in the"
-                " file)"
-            )
-        raise PlanError(
-            [data_fault(problem, "provide more data, or lower batch.global")]
-        )
+            problem += f" samples of {offered.length} tokens (at least {least} tokens in the file)"
+        raise PlanError([data_fault(problem, "provide more data, or lower batch.global")])
     order = _order(offered.count, int(batch), int(steps), seed)
     chosen: Samples
     if isinstance(offered, Tokens):
@@ -94,9 +80,7 @@ def _all_samples(path: Path, model: Model) -> Samples:
         raise PlanError([data_fault(problem, "pass a file or a directory")])
     if is_language != path.is_file():
         kind = (
-            "a single token file"
-            if is_language
-            else "a directory with one subdirectory per class"
+            "a single token file" if is_language else "a directory with one subdirectory per class"
         )
         problem = f"{path} is a {'directory' if path.is_dir() else 'file'}"
         raise PlanError([data_fault(problem, f"{model.name} needs {kind}")])

@@ -62,13 +62,9 @@ class Folders:
         """Faults in the files: the first class, the first shape."""
         name, most = max(self.files, key=lambda file: file[1], default=("", -1))
         if most >= self.classes:
-            problem = (
-                f"{name} has class index {most}, but the model has {self.classes}"
-                " classes"
-            )
+            problem = f"{name} has class index {most}, but the model has {self.classes} classes"
             yield data_fault(
-                f"{problem}, numbered from 0",
-                "use at most one subdirectory per model class",
+                f"{problem}, numbered from 0", "use at most one subdirectory per model class"
             )
         for name, _ in self.files:
             try:

@@ -52,9 +52,7 @@ class Tokens:
             yield data_fault(f"{self.path}: {error}", "pass a token file")
             return
         if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-            problem = (
-                f"{self.path} has {tokens.ndim} dimensions and dtype {tokens.dtype}"
-            )
+            problem = f"{self.path} has {tokens.ndim} dimensions and dtype {tokens.dtype}"
             yield data_fault(problem, "provide a one-dimensional integer array")
             return
         for number in self.chosen:
@@ -67,9 +65,7 @@ class Tokens:
                     f"token {place} of {self.path} is {tokens[place]}, but the"
                     f" vocabulary has {self.vocabulary} entries"
                 )
-                yield data_fault(
-                    problem, "set model.vocabulary to the tokenizer's vocabulary size"
-                )
+                yield data_fault(problem, "set model.vocabulary to the tokenizer's vocabulary size")
                 return
 
     def inputs(self, places: Sequence[int]) -> Array:

@@ -14,10 +14,7 @@ import torch.distributed as dist
 from rehearsal.calibration.modules import Part, build
 from rehearsal.calibration.torch_engine.building import FORMATS
 from rehearsal.calibration.torch_engine.groups import Groups
-from rehearsal.calibration.torch_engine.parameter_servers.layout import (
-    layout_of,
-    ways_of,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.layout import layout_of, ways_of
 from rehearsal.calibration.torch_engine.parameter_servers.levels import (
     Moving,
     Way,
@@ -121,9 +118,7 @@ class Host:
     def close(self) -> None:
         """End; nothing here outlives a step."""
 
-    def report(
-        self, recorder: Recorder, times: tuple[float, ...], spans: Spans
-    ) -> Report:
+    def report(self, recorder: Recorder, times: tuple[float, ...], spans: Spans) -> Report:
         """Report of the run, at its end."""
         self.settle()
         return Report(

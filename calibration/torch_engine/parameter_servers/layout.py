@@ -21,10 +21,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.pieces import (
     evenly,
     owners_of,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (
-    Places,
-    places_of,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import Places, places_of
 from rehearsal.calibration.torch_engine.splits.bucket_hooks import filled_by_tensors
 from rehearsal.calibration.torch_engine.task import Assignment
 from rehearsal.simulator.lowering.replicas.parameter_servers import is_pulled_first
@@ -94,9 +91,7 @@ def layout_of(plan: Plan, part: Part) -> Layout:
     )
 
 
-def _segments(
-    layers: list[LayerModule], size: Bytes
-) -> tuple[tuple[LayerModule, ...], ...]:
+def _segments(layers: list[LayerModule], size: Bytes) -> tuple[tuple[LayerModule, ...], ...]:
     """Layers in forward order, cut behind the layer that fills a segment."""
     found: list[list[LayerModule]] = [[]]
     seen: set[int] = set()
@@ -173,16 +168,10 @@ class Ways:
         return self._level(members, places.nodes, places.servers, self.on_servers)
 
     def _level(
-        self,
-        members: list[int],
-        workers: int,
-        servers: int,
-        owners: list[int] | None = None,
+        self, members: list[int], workers: int, servers: int, owners: list[int] | None = None
     ) -> Level:
         place = members.index(self.rank)
-        peers = Peers(
-            members=members, place=place, group=self.group, patience=self.patience
-        )
+        peers = Peers(members=members, place=place, group=self.group, patience=self.patience)
         split = partial(evenly, count=servers)
         if owners is not None:
             split = partial(by_owner, owners=owners, count=servers)

@@ -16,12 +16,7 @@ from torch import Tensor
 from rehearsal.calibration.torch_engine.collectives.execution import begin
 from rehearsal.calibration.torch_engine.collectives.parts import Part, Turn, own_part
 from rehearsal.calibration.torch_engine.collectives.peers import Peers
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import (
-    Pieces,
-    length,
-    picked,
-    put,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.pieces import Pieces, length, picked, put
 from rehearsal.simulator.cost_models.collectives import TABLE, Options
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
 
@@ -162,6 +157,4 @@ def is_only_sending(way: Way) -> bool:
 
 
 def _filled(messages: tuple[Part, ...], parts: list[Pieces]) -> tuple[Part, ...]:
-    return tuple(
-        each for each in messages if any(length(parts[k]) for k in each.blocks)
-    )
+    return tuple(each for each in messages if any(length(parts[k]) for k in each.blocks))

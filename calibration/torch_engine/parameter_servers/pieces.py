@@ -66,8 +66,7 @@ def by_owner(pieces: Pieces, owners: Sequence[int], count: int) -> list[Pieces]:
         count: owners [1].
     """
     return [
-        tuple(each for each in pieces if owners[each.tensor] == owner)
-        for owner in range(count)
+        tuple(each for each in pieces if owners[each.tensor] == owner) for owner in range(count)
     ]
 
 
@@ -125,9 +124,7 @@ def picked(values: Tensor, whole: Pieces, wanted: Pieces) -> Tensor:
 def put(values: Tensor, whole: Pieces, part: Tensor, given: Pieces) -> None:
     """Lay pieces down in a vector that has all of `whole`."""
     lengths = [each.length for each in given]
-    for (begin, end), own in zip(
-        _places(whole, given), part.split(lengths), strict=True
-    ):
+    for (begin, end), own in zip(_places(whole, given), part.split(lengths), strict=True):
         values[begin:end] = own
 
 

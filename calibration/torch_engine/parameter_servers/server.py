@@ -39,9 +39,7 @@ class ParameterServer:
                 own = values[each.begin : each.end].to("cpu", copy=True)
                 self._held[each] = nn.Parameter(own)
         self.optimizers = [
-            make_optimizer(plan, [self._held[each] for each in pieces])
-            if pieces
-            else None
+            make_optimizer(plan, [self._held[each] for each in pieces]) if pieces else None
             for pieces in self._buckets
         ]
 
@@ -62,9 +60,7 @@ class ParameterServer:
             return
         pieces = self._buckets[number]
         mean = summed / self._replicas
-        for piece, own in zip(
-            pieces, mean.split([each.length for each in pieces]), strict=True
-        ):
+        for piece, own in zip(pieces, mean.split([each.length for each in pieces]), strict=True):
             held = self._held[piece]
             held.grad = own.to(held.dtype)
         optimizer.step()
@@ -73,6 +69,4 @@ class ParameterServer:
     def values(self, pieces: Pieces, dtype: torch.dtype) -> Tensor:
         """Stored values of some pieces, behind one another."""
         own = [self._held[each].detach() for each in pieces if each.length]
-        return torch.cat(
-            [torch.empty(0, dtype=dtype), *(each.to(dtype) for each in own)]
-        )
+        return torch.cat([torch.empty(0, dtype=dtype), *(each.to(dtype) for each in own)])

@@ -17,10 +17,7 @@ from torch import nn
 from torch.profiler import record_function
 
 from rehearsal.calibration.modules import Part
-from rehearsal.calibration.torch_engine.parameter_servers.layout import (
-    layout_of,
-    ways_of,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.layout import layout_of, ways_of
 from rehearsal.calibration.torch_engine.parameter_servers.levels import (
     Moving,
     is_only_sending,
@@ -28,11 +25,7 @@ from rehearsal.calibration.torch_engine.parameter_servers.levels import (
     pull,
     push,
 )
-from rehearsal.calibration.torch_engine.parameter_servers.pieces import (
-    Pieces,
-    packed,
-    unpack,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.pieces import Pieces, packed, unpack
 from rehearsal.calibration.torch_engine.parameter_servers.server import ParameterServer
 from rehearsal.calibration.torch_engine.recording import Recorder
 from rehearsal.calibration.torch_engine.splits.bucket_hooks import BucketHooks
@@ -46,9 +39,7 @@ class Worker:
         recorder: told of every push and pull; None where nothing is recorded.
     """
 
-    def __init__(
-        self, task: Assignment, rank: int, part: Part, group: dist.ProcessGroup
-    ) -> None:
+    def __init__(self, task: Assignment, rank: int, part: Part, group: dist.ProcessGroup) -> None:
         """Listen to the gradients of a model.
 
         Args:
@@ -108,9 +99,7 @@ class Worker:
     def _push(self, number: int) -> None:
         pieces = self._pushes[number]
         gradients = [each.grad for each in self._layout.parameters]
-        values = packed(
-            [_there(each) for each in gradients], pieces, self._layout.pushed
-        )
+        values = packed([_there(each) for each in gradients], pieces, self._layout.pushed)
         self._tell("push", values)
         moving = Moving(push(self._way, values, pieces, self._layout.pushed))
         self._pushing.append(moving)

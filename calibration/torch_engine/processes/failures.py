@@ -98,9 +98,7 @@ def hung(places: Mapping[int, str], hosts: Sequence[str], why: str) -> RankError
     return RankError(text, min(places) if len(places) == 1 else None)
 
 
-def _of_one(
-    rank: int, failures: Mapping[int, Failure], hosts: Sequence[str]
-) -> RankError:
+def _of_one(rank: int, failures: Mapping[int, Failure], hosts: Sequence[str]) -> RankError:
     failure = failures[rank]
     text = failure.text.splitlines()[0] if failure.text else ""
     if failure.code is not None:

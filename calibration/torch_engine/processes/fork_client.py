@@ -49,9 +49,7 @@ class ForkClient:
                 start_new_session=True,  # control-C is for us: it ends with us
             )
 
-    def start(
-        self, rank: int, size: int, slot: Slot, connection: int, errors: int
-    ) -> int:
+    def start(self, rank: int, size: int, slot: Slot, connection: int, errors: int) -> int:
         """Start a rank and return its process number.
 
         Args:

@@ -37,9 +37,7 @@ class Gpu(NamedTuple):
     free: Bytes
 
 
-def gpus_of_ranks(
-    workers: Sequence[int], world: LaunchedWorld | None = None
-) -> list[Gpu]:
+def gpus_of_ranks(workers: Sequence[int], world: LaunchedWorld | None = None) -> list[Gpu]:
     """The GPU of each worker.
 
     Args:

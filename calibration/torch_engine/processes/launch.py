@@ -74,9 +74,7 @@ def launch_of(environment: Mapping[str, str] = os.environ) -> Launch | None:
         text("SLURM_NODEID"),
         number("SLURM_LOCALID"),
         environment.get("MASTER_ADDR") or first_host(text("SLURM_STEP_NODELIST")),
-        number("MASTER_PORT")
-        if "MASTER_PORT" in environment
-        else _PORTS[step % len(_PORTS)],
+        number("MASTER_PORT") if "MASTER_PORT" in environment else _PORTS[step % len(_PORTS)],
     )
 
 
@@ -125,8 +123,6 @@ def plan_order(nodes: Sequence[str], workers: int, worker_nodes: int) -> list[in
     [0, 1, 3, 4, 2, 5]
     """
     place = positions(nodes)
-    ranks = sorted(
-        range(len(nodes)), key=lambda r: (place[r][0] >= worker_nodes, place[r][1])
-    )
+    ranks = sorted(range(len(nodes)), key=lambda r: (place[r][0] >= worker_nodes, place[r][1]))
     parts = ranks[:workers], ranks[workers:]
     return [rank for part in parts for rank in sorted(part, key=place.__getitem__)]

@@ -110,11 +110,7 @@ def in_group(task: Task, session: Session, member: Member) -> Any:
     if isinstance(store, str):
         store = dist.FileStore(store, member.size)
     dist.init_process_group(
-        session.backend,
-        store=store,
-        rank=member.rank,
-        world_size=member.size,
-        timeout=timeout,
+        session.backend, store=store, rank=member.rank, world_size=member.size, timeout=timeout
     )
     _TIMEOUT.set(timeout)
     result = task(member)

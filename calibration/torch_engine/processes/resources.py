@@ -11,9 +11,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from rehearsal.calibration.torch_engine.parameter_servers.processes import (
-    places_of,
-)
+from rehearsal.calibration.torch_engine.parameter_servers.processes import places_of
 from rehearsal.calibration.torch_engine.task import Device
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.lowering.formats import element_bytes
@@ -71,9 +69,7 @@ def require_room(job: Job, device: Device, room: Resources) -> None:
     together = ranks * per_rank + hosts * (3 * parameters + _PROCESS)
     if together <= room.free:
         return
-    said, of_all, free = (
-        format_quantity(size, "B") for size in (per_rank, together, room.free)
-    )
+    said, of_all, free = (format_quantity(size, "B") for size in (per_rank, together, room.free))
     where = "this machine" if device == "cpu" else "a GPU"
     raise Infeasible(
         f"{ranks} ranks at {said} each need {of_all} in total, but {where} has {free}"

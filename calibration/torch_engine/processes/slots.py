@@ -59,6 +59,5 @@ def in_hosts(network: EmulatedNetwork, hosts: Sequence[int]) -> tuple[Slot, ...]
         hosts: of the ranks, in their order; a host may have several.
     """
     return tuple(
-        Slot(f"host {host}", network.entrance(host), network.interface(host))
-        for host in hosts
+        Slot(f"host {host}", network.entrance(host), network.interface(host)) for host in hosts
     )

@@ -16,11 +16,7 @@ from importlib import import_module
 from itertools import count
 from typing import Any, TypeVar
 
-from rehearsal.calibration.torch_engine.errors import (
-    RankError,
-    RunError,
-    UnrunnableError,
-)
+from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
 from rehearsal.calibration.torch_engine.processes.launch import Launch, positions
 from rehearsal.calibration.torch_engine.processes.rank import (
     Member,
@@ -52,9 +48,7 @@ class LaunchedWorld:
         _, counted = positions(self.nodes)[launch.rank]
         self.local_rank = counted if launch.local_rank is None else launch.local_rank
 
-    def all_gather(
-        self, value: _Value, timeout: timedelta = _CONNECTING
-    ) -> list[_Value]:
+    def all_gather(self, value: _Value, timeout: timedelta = _CONNECTING) -> list[_Value]:
         """A small value from every process, without a process group.
 
         Raises:
@@ -76,9 +70,7 @@ class LaunchedWorld:
             raise RunError(f"not all ranks reached {place}: {reason}") from None
         return [pickle.loads(each) for each in found]  # noqa: S301 - our own ranks'
 
-    def run(
-        self, task: Task, backend: str, order: Sequence[int] | None = None
-    ) -> list[Any] | None:
+    def run(self, task: Task, backend: str, order: Sequence[int] | None = None) -> list[Any] | None:
         """Results of a task on all ranks, on rank 0; None on the others.
 
         Args:
@@ -94,9 +86,7 @@ class LaunchedWorld:
         member = Member(rank, self.launch.size, lambda _: None, self.local_rank)
         session = Session(self._new_store(), backend, self._patience)
         try:
-            results: list[Any] | None = in_group(
-                partial(_gathered, task), session, member
-            )
+            results: list[Any] | None = in_group(partial(_gathered, task), session, member)
         except UnrunnableError:
             raise
         except Exception as error:  # noqa: BLE001 - reported like a local rank's

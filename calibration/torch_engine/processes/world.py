@@ -20,22 +20,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from rehearsal.calibration.torch_engine.errors import (
-    RankError,
-    RunError,
-    UnrunnableError,
-)
-from rehearsal.calibration.torch_engine.processes.failures import (
-    Death,
-    Failure,
-    blame,
-    ended,
-    hung,
-)
-from rehearsal.calibration.torch_engine.processes.fork_client import (
-    fork_client,
-    last_words,
-)
+from rehearsal.calibration.torch_engine.errors import RankError, RunError, UnrunnableError
+from rehearsal.calibration.torch_engine.processes.failures import Death, Failure, blame, ended, hung
+from rehearsal.calibration.torch_engine.processes.fork_client import fork_client, last_words
 from rehearsal.calibration.torch_engine.processes.rank import Session, Task
 from rehearsal.calibration.torch_engine.processes.slots import Slot
 from rehearsal.topologies.units import Seconds
@@ -114,9 +101,7 @@ class World:
         """Process numbers of the ranks."""
         return tuple(rank.process for rank in self._ranks)
 
-    def run(
-        self, task: Task, *, backend: str = "gloo", spared: Collection[int] = ()
-    ) -> list[Any]:
+    def run(self, task: Task, *, backend: str = "gloo", spared: Collection[int] = ()) -> list[Any]:
         """Results of a task on each rank, run by all in one process group.
 
         Args:
@@ -130,9 +115,7 @@ class World:
             UnrunnableError: a rank refused its input; nor is one left then.
         """
         if not self._ranks:
-            raise RunError(
-                "no ranks are running; use the World inside its `with` block"
-            )
+            raise RunError("no ranks are running; use the World inside its `with` block")
         descriptor, store = tempfile.mkstemp(prefix="rehearsal-")
         os.close(descriptor)
         try:

@@ -217,9 +217,7 @@ def _cost(plan: Plan, hardware: Hardware) -> float:
         size = model.parameters * _BYTES_PER_PARAMETER / hardware.free
     else:
         flop *= _SLOW_ON_CPUS.get(plan.training.precision, 1)
-        size = (
-            model.parameters * plan.parallelism.replicas / _PARAMETERS_PER_CORE / used
-        )
+        size = model.parameters * plan.parallelism.replicas / _PARAMETERS_PER_CORE / used
     return max(flop / _STEP_FLOP[hardware.device] / used, size)
 
 

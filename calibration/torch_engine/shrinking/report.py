@@ -137,9 +137,7 @@ def validate_shrunk(
     """
     require_torch()
     if launch_of() is not None:
-        raise UnrunnableError(
-            "--shrink starts its own ranks; run it without torchrun or srun"
-        )
+        raise UnrunnableError("--shrink starts its own ranks; run it without torchrun or srun")
     choices = at_hand(device)
     if profile and not any(own_profile([profile], each.device) for each in choices):
         raise UnrunnableError(
@@ -159,9 +157,7 @@ def validate_shrunk(
     return ShrunkRuns(runs)
 
 
-def _placed(
-    name: str, plan: PlanFile, choices: Sequence[Hardware], profile: Path | None
-) -> Shrunk:
+def _placed(name: str, plan: PlanFile, choices: Sequence[Hardware], profile: Path | None) -> Shrunk:
     """The plan shrunk to the first hardware that can run it, or else to the last."""
     cluster = plan.cluster  # type: ignore[attr-defined]
     paths = [profile] if profile else [DEFAULT_PROFILE, Path(cluster.device)]

@@ -33,9 +33,7 @@ class BucketHooks:
         self._missing = list(self._awaited)
         self._next = 0
         self._number = {
-            id(member): number
-            for number, bucket in enumerate(buckets)
-            for member in bucket
+            id(member): number for number, bucket in enumerate(buckets) for member in bucket
         }
         for bucket in buckets:
             for parameter in bucket:

@@ -21,10 +21,7 @@ from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.attention import Flash, HeadTensors
-from rehearsal.calibration.torch_engine.splits.gathering import (
-    begin_scattering,
-    gathered,
-)
+from rehearsal.calibration.torch_engine.splits.gathering import begin_scattering, gathered
 from rehearsal.calibration.torch_engine.splits.ring_attention import AroundRing, Ring
 
 
@@ -74,9 +71,7 @@ def divide_tokens(
                 module.forward = partial(_attended, module, way)  # type: ignore[method-assign]
 
 
-def _attended(
-    module: Flash, way: Callable[[Tensor, Tensor], Tensor], heads: HeadTensors
-) -> Tensor:
+def _attended(module: Flash, way: Callable[[Tensor, Tensor], Tensor], heads: HeadTensors) -> Tensor:
     """Attention of a rank's queries over the keys of all."""
     queries, keys, values = heads
     operator = module.operator
@@ -121,11 +116,7 @@ class _OverAll(torch.autograd.Function):
     @staticmethod
     @override
     def forward(
-        ctx: Any,
-        queries: Tensor,
-        local: Tensor,
-        group: dist.ProcessGroup,
-        mask: Tensor | None,
+        ctx: Any, queries: Tensor, local: Tensor, group: dist.ProcessGroup, mask: Tensor | None
     ) -> Tensor:
         """Context of the queries."""
         ctx.save_for_backward(queries, local)

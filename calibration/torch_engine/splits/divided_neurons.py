@@ -20,10 +20,7 @@ from typing_extensions import override
 from rehearsal.calibration.modules import LayerModule
 from rehearsal.calibration.modules.initial import keep_chunk
 from rehearsal.calibration.modules.products import Matrix
-from rehearsal.calibration.torch_engine.splits.gathering import (
-    begin_scattering,
-    gathered,
-)
+from rehearsal.calibration.torch_engine.splits.gathering import begin_scattering, gathered
 
 
 def divide_neurons(layers: list[LayerModule], group: dist.ProcessGroup) -> None:
@@ -34,10 +31,7 @@ def divide_neurons(layers: list[LayerModule], group: dist.ProcessGroup) -> None:
         group: of the replicas.
     """
     products = [
-        module
-        for layer in layers
-        for module in layer.children()
-        if isinstance(module, Matrix)
+        module for layer in layers for module in layer.children() if isinstance(module, Matrix)
     ]
     for product in products:
         for parameter in product.parameters():
@@ -52,12 +46,7 @@ def divide_neurons(layers: list[LayerModule], group: dist.ProcessGroup) -> None:
 
 
 def _forward(
-    product: Matrix,
-    group: dist.ProcessGroup,
-    inputs: Tensor,
-    *,
-    is_first: bool,
-    is_last: bool,
+    product: Matrix, group: dist.ProcessGroup, inputs: Tensor, *, is_first: bool, is_last: bool
 ) -> Tensor:
     """Outputs of a replica's neurons; of the last product, those of all."""
     full: Tensor = inputs if is_first else _Exchanged.apply(inputs, group)

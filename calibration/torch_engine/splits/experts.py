@@ -111,9 +111,7 @@ def _dispatched(
     return by_source.transpose(0, 1).flatten(0, 2)
 
 
-def _combined(
-    module: Combine, ranks: Ranks, here: int, rows: Tensor, routes: Routes
-) -> Tensor:
+def _combined(module: Combine, ranks: Ranks, here: int, rows: Tensor, routes: Routes) -> Tensor:
     """Sums of this rank's tokens, from the experts of all ranks."""
     by_expert = torch.unflatten(rows, 0, (here, ranks.sources, -1))
     back = by_expert.transpose(0, 1).flatten(0, 2)
@@ -148,11 +146,7 @@ def _known_to_all(tensor: Tensor, ranks: Ranks) -> Tensor:
 
 
 def _moved(
-    local: Tensor,
-    mesh: DeviceMesh,
-    given: Placement,
-    wanted: Placement,
-    gradient: Placement,
+    local: Tensor, mesh: DeviceMesh, given: Placement, wanted: Placement, gradient: Placement
 ) -> Tensor:
     """A tensor as it is wanted; its gradient comes back as that of the given.
 

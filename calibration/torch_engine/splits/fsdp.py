@@ -63,9 +63,7 @@ def shard(part: Part, division: Division) -> nn.Module:
     layers = [layer for layer in part.layers.values() if isinstance(layer, LayerModule)]
     shared = _shared(layers)
     undivided = {
-        parameter
-        for layer in whole_layers(part, choices)
-        for parameter in layer.parameters()
+        parameter for layer in whole_layers(part, choices) for parameter in layer.parameters()
     }
     units = [
         layer
@@ -81,11 +79,7 @@ def shard(part: Part, division: Division) -> nn.Module:
         fully_shard(unit, mesh=mesh, reshard_after_forward=is_dropped, mp_policy=policy)
     # The root itself never drops between forward and backward.
     fully_shard(
-        part,
-        mesh=mesh,
-        reshard_after_forward=False,
-        mp_policy=policy,
-        ignored_params=undivided,
+        part, mesh=mesh, reshard_after_forward=False, mp_policy=policy, ignored_params=undivided
     )
     return part
 
@@ -102,11 +96,7 @@ def whole_layers(part: Part, choices: ParallelismSection) -> list[LayerModule]:
 
 
 def _shard_experts(
-    layer: LayerModule,
-    apart: Apart,
-    policy: MixedPrecisionPolicy,
-    *,
-    is_dropped: bool,
+    layer: LayerModule, apart: Apart, policy: MixedPrecisionPolicy, *, is_dropped: bool
 ) -> None:
     """Divide a layer's experts, all in one message, among the ranks that have them."""
     experts = [module for module in layer.children() if isinstance(module, Experts)]

@@ -106,10 +106,7 @@ class GradientTransport:
     def _sum(self, tensor: Tensor) -> None:
         way, members = self._ways[tensor.nbytes]
         peers = Peers(
-            members=members,
-            place=members.index(self._rank),
-            group=self._group,
-            patience=None,
+            members=members, place=members.index(self._rank), group=self._group, patience=None
         )
         row = TABLE["all-reduce", way.algorithm]
         with torch.no_grad():

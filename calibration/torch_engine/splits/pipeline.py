@@ -15,11 +15,7 @@ from torch.distributed.pipelining.schedules import _PipelineScheduleRuntime
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
-from rehearsal.calibration.torch_engine.splits.torch_actions import (
-    Ways,
-    torch_rows,
-    ways_of,
-)
+from rehearsal.calibration.torch_engine.splits.torch_actions import Ways, torch_rows, ways_of
 from rehearsal.calibration.torch_engine.task import Boundary
 from rehearsal.simulator.primitives.schedules.actions import Schedule
 
@@ -106,9 +102,7 @@ class _Stage(PipelineStage):
         return self.place == self.length - 1
 
     @override
-    def backward_weight_one_chunk(
-        self, bwd_chunk_id: int, last_backward: bool = False
-    ) -> None:
+    def backward_weight_one_chunk(self, bwd_chunk_id: int, last_backward: bool = False) -> None:
         """Compute gradients of weights; where a way begins, torch asks for number 0."""
         number = self.stage_index
         if self.is_first:
@@ -164,12 +158,7 @@ class _Runtime(_PipelineScheduleRuntime):
 
     @override
     def _maybe_compute_loss(
-        self,
-        stage: Any,
-        output: Any,
-        target_mbs: Any,
-        mb_index: int,
-        loss_kwargs: Any = None,
+        self, stage: Any, output: Any, target_mbs: Any, mb_index: int, loss_kwargs: Any = None
     ) -> None:
         if stage.is_last:
             loss = self._compute_loss(output, target_mbs[mb_index], loss_kwargs)

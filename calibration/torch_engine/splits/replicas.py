@@ -14,9 +14,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from rehearsal.calibration.torch_engine.splits.gradient_transport import (
-    GradientTransport,
-)
+from rehearsal.calibration.torch_engine.splits.gradient_transport import GradientTransport
 from rehearsal.topologies.units import Bytes, number_in
 
 
@@ -87,8 +85,6 @@ def summed(tensor: torch.Tensor, copies: Copies) -> torch.futures.Future[Any]:
     return dist.all_reduce(tensor, group=copies.group, async_op=True).get_future()
 
 
-def _copied_back(
-    gradients: torch.Tensor, future: torch.futures.Future[Any]
-) -> torch.Tensor:
+def _copied_back(gradients: torch.Tensor, future: torch.futures.Future[Any]) -> torch.Tensor:
     summed = future.value()
     return gradients.copy_(summed if isinstance(summed, torch.Tensor) else summed[0])

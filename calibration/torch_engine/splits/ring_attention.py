@@ -101,9 +101,7 @@ class AroundRing(torch.autograd.Function):
                 if step == 0:
                     output, total = part.to(lse.dtype), lse.contiguous()
                 else:
-                    _merge(
-                        output[:, :, tile.queries], total[:, :, tile.queries], part, lse
-                    )
+                    _merge(output[:, :, tile.queries], total[:, :, tile.queries], part, lse)
             if arriving:
                 block = arriving()
         output = output[..., : block.shape[-1] - queries.shape[-1]].to(queries.dtype)

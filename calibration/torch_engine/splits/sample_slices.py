@@ -20,10 +20,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from typing_extensions import override
 
-from rehearsal.calibration.torch_engine.splits.gathering import (
-    begin_gathering,
-    begin_scattering,
-)
+from rehearsal.calibration.torch_engine.splits.gathering import begin_gathering, begin_scattering
 from rehearsal.simulator.planning.tables.value_types import DenseScheme
 from rehearsal.topologies.units import Count
 
@@ -105,9 +102,7 @@ class SampleSlices:
     def _arrive(self, local: Tensor, number: int) -> _Moving:
         """Begin to bring the activations of a portion here."""
         if self.scheme != "in-turn":
-            part = (
-                local if self.scheme == "all-at-once" else _slice(local, self, number)
-            )
+            part = local if self.scheme == "all-at-once" else _slice(local, self, number)
             return _Moving(*begin_gathering(part, self.group))
         is_own = number == self.group.rank()
         room = local.clone() if is_own else torch.empty_like(local)

@@ -47,9 +47,7 @@ class Region(NamedTuple):
     def overlap(self, other: Region) -> Region:
         """The intersection, which may be empty."""
         sides = zip(self, other, strict=True)
-        return Region(
-            *(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in sides)
-        )
+        return Region(*(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in sides))
 
     def view(self, maps: Tensor, covered: Region) -> Tensor:
         """This region of `maps`, a tensor that holds the region `covered`."""
@@ -105,9 +103,7 @@ class Halo:
         sent = [region.view(gradient, self.read) for region in self._borrowed]
         return self._exchange(sent, self._lent, self.held)
 
-    def _exchange(
-        self, sent: list[Tensor], regions: list[Region], target: Region
-    ) -> Tensor:
+    def _exchange(self, sent: list[Tensor], regions: list[Region], target: Region) -> Tensor:
         """Send one tensor to each rank, and add up the regions that arrive."""
         group, own = self._group, self._group.rank()
         kept, batch = sent[own], sent[own].shape[:2]
@@ -118,9 +114,7 @@ class Halo:
         blocks[own], sizes[own] = blocks[own][:0], 0
         leaving, arriving = torch.cat(blocks), kept.new_empty(sum(sizes))
         with carried_by(group):
-            dist.all_to_all_single(
-                arriving, leaving, sizes, [len(each) for each in blocks], group
-            )
+            dist.all_to_all_single(arriving, leaving, sizes, [len(each) for each in blocks], group)
         size = group.size() * leaving.nbytes
         if dist.get_backend(group) == "fake":  # a dry run: this rank stands for all
             size = self._crossing * prod(batch) * leaving.element_size()
@@ -192,9 +186,7 @@ def _smoothed(halo: Halo, side: int, values: Tensor) -> Tensor:
     """`Contrasted.smoothed` on a patch; positions outside the map do not count."""
     is_inside = values.new_zeros((1, 1, *halo.read.shape))
     halo.read.overlap(halo.whole).view(is_inside, halo.read).fill_(1)
-    sums, counts = (
-        functional.avg_pool2d(each, side, 1) for each in (halo(values), is_inside)
-    )
+    sums, counts = (functional.avg_pool2d(each, side, 1) for each in (halo(values), is_inside))
     return sums / counts
 
 

@@ -38,18 +38,13 @@ class Sum(NamedTuple):
         if self.work is not None:
             self.work.wait()
         sizes = [tensor.numel() for tensor in self.gradients]
-        for gradient, total in zip(
-            self.gradients, self.total.split(sizes), strict=True
-        ):
+        for gradient, total in zip(self.gradients, self.total.split(sizes), strict=True):
             gradient.copy_(total.view_as(gradient))
 
 
 @torch.no_grad()
 def begin_sum(
-    parameters: Iterable[nn.Parameter],
-    copies: Copies | None,
-    dtype: torch.dtype,
-    divisor: int = 1,
+    parameters: Iterable[nn.Parameter], copies: Copies | None, dtype: torch.dtype, divisor: int = 1
 ) -> Sum:
     """Begin to sum gradients over ranks in one message.
 
@@ -59,19 +54,14 @@ def begin_sum(
         dtype: in which they are sent.
         divisor: of the sums [1].
     """
-    gradients = [
-        local_of(tensor.grad) for tensor in parameters if tensor.grad is not None
-    ]
+    gradients = [local_of(tensor.grad) for tensor in parameters if tensor.grad is not None]
     flat = torch.cat([tensor.flatten().to(dtype) for tensor in gradients]).div_(divisor)
     work = None if copies is None else summed(flat, copies)
     return Sum(gradients, flat, work)
 
 
 def sum_gradients(
-    parameters: Iterable[nn.Parameter],
-    copies: Copies | None,
-    dtype: torch.dtype,
-    divisor: int = 1,
+    parameters: Iterable[nn.Parameter], copies: Copies | None, dtype: torch.dtype, divisor: int = 1
 ) -> None:
     """Sum gradients over ranks in one message; see `begin_sum`."""
     begin_sum(parameters, copies, dtype, divisor).finish()

@@ -62,9 +62,7 @@ def divide(layers: list[LayerModule], mesh: DeviceMesh, *, is_sequence: bool) ->
                 continue
             for name, placement in layout.tensors.items():
                 _keep_part(module, name, placement, mesh)
-            module.forward = partial(
-                _forward, module, type(module).forward, layout, mesh
-            )
+            module.forward = partial(_forward, module, type(module).forward, layout, mesh)
 
 
 def parts(
@@ -104,9 +102,7 @@ def _layout(module: nn.Module, *, is_sequence: bool) -> Layout | None:
     return None
 
 
-def _keep_part(
-    module: nn.Module, name: str, placement: Placement, mesh: DeviceMesh
-) -> None:
+def _keep_part(module: nn.Module, name: str, placement: Placement, mesh: DeviceMesh) -> None:
     """Replace a parameter by this rank's part of it."""
     parameter = getattr(module, name)
     if not isinstance(placement, Shard) or hasattr(parameter, "is_part"):
@@ -124,9 +120,7 @@ def _forward(
 ) -> Any:
     """Run a module on DTensors, and return its local output."""
     if not layout.tensors:
-        distributed = DTensor.from_local(
-            forward(module, *inputs), mesh, [layout.inputs]
-        )
+        distributed = DTensor.from_local(forward(module, *inputs), mesh, [layout.inputs])
         return distributed.redistribute(placements=[layout.outputs]).to_local()
     first, *others = inputs
     divided = DTensor.from_local(first, mesh, [layout.inputs], run_check=False)
@@ -144,9 +138,7 @@ def _distributed(
     """Let a module see its parameters as DTensors."""
     local = {name: getattr(module, name) for name in placements}
     for name, placement in placements.items():
-        distributed = DTensor.from_local(
-            local[name], mesh, [placement], run_check=False
-        )
+        distributed = DTensor.from_local(local[name], mesh, [placement], run_check=False)
         module._parameters[name] = distributed  # noqa: SLF001 - as `functional_call` does
     try:
         yield

@@ -101,9 +101,7 @@ def _framed(row: Row, ways: Ways) -> Iterator[Action | _Action]:
     All are gathered first, as torch does with up to three stages of a rank; each is
     reduced after its last backward pass.
     """
-    numbers = {
-        action: ways.number(action.stage, ways.of[action.microbatch]) for action in row
-    }
+    numbers = {action: ways.number(action.stage, ways.of[action.microbatch]) for action in row}
     last = {numbers[action]: action for action in row if action.kind in {"B", "W"}}
     for number in dict.fromkeys(numbers.values()):
         yield _Action.from_str(f"{number}UNSHARD")

@@ -16,15 +16,10 @@ from torch.autograd.function import once_differentiable
 from typing_extensions import override
 
 from rehearsal.calibration.modules import LayerModule
-from rehearsal.calibration.torch_engine.splits.gathering import (
-    begin_scattering,
-    gathered,
-)
+from rehearsal.calibration.torch_engine.splits.gathering import begin_scattering, gathered
 
 
-def keep_whole(
-    layer: LayerModule, group: dist.ProcessGroup, order: list[Tensor]
-) -> None:
+def keep_whole(layer: LayerModule, group: dist.ProcessGroup, order: list[Tensor]) -> None:
     """Have a block work on all tokens, in place, between others that do not.
 
     Args:
@@ -35,9 +30,7 @@ def keep_whole(
     layer.forward = partial(_over_all, layer.forward, group, order)  # type: ignore[method-assign]
 
 
-def _over_all(
-    forward: Any, group: dist.ProcessGroup, order: list[Tensor], local: Tensor
-) -> Tensor:
+def _over_all(forward: Any, group: dist.ProcessGroup, order: list[Tensor], local: Tensor) -> Tensor:
     places = torch.cat(order)
     full: Tensor = _Gathered.apply(local, group)
     full = full.index_select(1, places.argsort())

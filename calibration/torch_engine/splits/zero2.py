@@ -69,12 +69,7 @@ class Divided:
     """Divides gradients and the optimizer's state; used as an optimizer is."""
 
     def __init__(
-        self,
-        plan: Plan,
-        stage: Stage,
-        groups: Groups,
-        counted: set[int],
-        scale: LossScale | None,
+        self, plan: Plan, stage: Stage, groups: Groups, counted: set[int], scale: LossScale | None
     ) -> None:
         """Listen to the gradients of a model.
 
@@ -102,9 +97,7 @@ class Divided:
         self._gathering: list[tuple[Bucket, Tensor, Any]] = []
         self._is_new = False
         passes = 1 if rule.is_reduced_each else plan.num_microbatches
-        BucketHooks(
-            [bucket.parameters for bucket in self.buckets], passes, self._reduce
-        )
+        BucketHooks([bucket.parameters for bucket in self.buckets], passes, self._reduce)
         for first in self.buckets if rule.gathers_in_forward else ():
             first.layers[0].register_forward_pre_hook(self._before_layer)
 
@@ -175,21 +168,15 @@ class Divided:
                 bucket_layers, filled = [], []
 
     def _bucket(
-        self,
-        layers: list[LayerModule],
-        parameters: list[nn.Parameter],
-        counted: set[int],
+        self, layers: list[LayerModule], parameters: list[nn.Parameter], counted: set[int]
     ) -> Bucket:
         values = [parameter.detach() for parameter in parameters]
         marks = [
-            torch.full_like(parameter, float(id(parameter) in counted))
-            for parameter in parameters
+            torch.full_like(parameter, float(id(parameter) in counted)) for parameter in parameters
         ]
         bucket = Bucket(layers, parameters, nn.Parameter(), torch.empty(0))
         ranks, rank = self._rule.shards, self._group.rank()
-        bucket.own = nn.Parameter(
-            bucket.whole(values, ranks).chunk(ranks)[rank].clone()
-        )
+        bucket.own = nn.Parameter(bucket.whole(values, ranks).chunk(ranks)[rank].clone())
         bucket.counted = bucket.whole(marks, ranks).chunk(ranks)[rank].clone()
         return bucket
 
@@ -198,13 +185,9 @@ class Divided:
         self._await()
         bucket, ranks = self.buckets[number], self._rule.shards
         gradients = [
-            parameter.grad
-            for parameter in bucket.parameters
-            if parameter.grad is not None
+            parameter.grad for parameter in bucket.parameters if parameter.grad is not None
         ]
-        flat = bucket.whole(
-            [parameter.to(self._wide) for parameter in gradients], ranks
-        )
+        flat = bucket.whole([parameter.to(self._wide) for parameter in gradients], ranks)
         flat = flat.div_(self._replicas)
         for parameter in bucket.parameters:
             parameter.grad = None

@@ -134,11 +134,7 @@ def programs(job: Job) -> list[Program]:
 def expected_bytes(job: Job) -> Bytes:
     """Bytes of all sends of a step, by the table of collectives [B]."""
     arrangements = (_arrangement(job, op) for op in job.workload.ops)
-    return sum(
-        _wire_bytes(arrangement)
-        for arrangement in arrangements
-        if arrangement is not None
-    )
+    return sum(_wire_bytes(arrangement) for arrangement in arrangements if arrangement is not None)
 
 
 def _wire_bytes(how: Arrangement) -> Bytes:
@@ -156,27 +152,20 @@ def _arrangement(job: Job, op: Op) -> Arrangement | None:
         return None
     if sent.message.time is not None:
         raise UnrunnableError(
-            f"{op.name}: a transfer with a fixed measured time has no size, so it"
-            " cannot be run"
+            f"{op.name}: a transfer with a fixed measured time has no size, so it cannot be run"
         )
     arrangement = job.routed.builder.arrangement(sent)
     if arrangement is None:
-        raise UnrunnableError(
-            f"{op.name}: neighbor exchanges of unequal sizes cannot be run"
-        )
+        raise UnrunnableError(f"{op.name}: neighbor exchanges of unequal sizes cannot be run")
     if len(arrangement.groups) != 1:
         raise UnrunnableError(
-            f"{op.name}: an operation over {len(arrangement.groups)} process groups"
-            " cannot be run"
+            f"{op.name}: an operation over {len(arrangement.groups)} process groups cannot be run"
         )
     return arrangement if len(arrangement.groups[0]) > 1 else None
 
 
 def _parts(
-    job: Job,
-    rank: int,
-    arrangements: Sequence[Arrangement | None],
-    receivers: dict[int, int],
+    job: Job, rank: int, arrangements: Sequence[Arrangement | None], receivers: dict[int, int]
 ) -> Iterator[Part]:
     ops = job.workload.ops
     for index, op in enumerate(ops):
@@ -190,9 +179,7 @@ def _parts(
         ]
         if len(here) < len(op.after) and len(op.ranks) == 1:
             raise UnrunnableError(
-                f"{op.name} depends on another rank without any"
-                " communication, so it"
-                " cannot be run"
+                f"{op.name} depends on another rank without any communication, so it cannot be run"
             )
         call = None if arrangement is None else _call(job, op, arrangement, rank)
         is_kernel = call is None

@@ -62,8 +62,7 @@ def run_timed(
     repeats: Count = 3,
     shape: Shape | None = None,
     patience: Seconds = _PATIENCE,
-    watched: Callable[[EmulatedNetwork, World], AbstractContextManager[object]]
-    | None = None,
+    watched: Callable[[EmulatedNetwork, World], AbstractContextManager[object]] | None = None,
 ) -> TimedRun:
     """Measurement of a job with real messages and timed kernels.
 
@@ -140,9 +139,7 @@ def unplugged(network: EmulatedNetwork) -> str:
 
 def _measured(job: Job, answers: Sequence[Walked], load: float) -> TimedRun:
     faults = [
-        f"rank {rank}: {fault}"
-        for rank, answer in enumerate(answers)
-        for fault in answer.faults
+        f"rank {rank}: {fault}" for rank, answer in enumerate(answers) for fault in answer.faults
     ]
     if faults:
         raise RunError("; ".join(faults))
@@ -161,9 +158,7 @@ def _ledger(answers: Sequence[Walked]) -> tuple[LedgerRow, ...]:
     for answer in answers:
         for kind, some in answer.sizes.items():
             sizes[kind] += some
-    return tuple(
-        LedgerRow(*kind, sum(sizes[kind]), len(sizes[kind])) for kind in sorted(sizes)
-    )
+    return tuple(LedgerRow(*kind, sum(sizes[kind]), len(sizes[kind])) for kind in sorted(sizes))
 
 
 def _timeline(job: Job, answers: Sequence[Walked], number: int) -> Timeline:

@@ -11,11 +11,7 @@ from torch import distributed
 
 from rehearsal.calibration.torch_engine.processes.rank import Member
 from rehearsal.calibration.torch_engine.timed.program import Kind, Program
-from rehearsal.calibration.torch_engine.timed.walking import (
-    Moments,
-    Walker,
-    stream_groups,
-)
+from rehearsal.calibration.torch_engine.timed.walking import Moments, Walker, stream_groups
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
@@ -41,9 +37,7 @@ class Walked(NamedTuple):
     cpu: Seconds
 
 
-def walk(
-    member: Member, programs: Sequence[Program], repeats: Count, patience: Seconds
-) -> Walked:
+def walk(member: Member, programs: Sequence[Program], repeats: Count, patience: Seconds) -> Walked:
     """Walk one rank's program and return what came of it.
 
     A first step, which also checks what arrives, is not counted.
@@ -74,10 +68,7 @@ def walk(
 def streams_of(programs: Sequence[Program]) -> tuple[Stream, ...]:
     """Streams with messages, in an order that all ranks agree on."""
     streams = {
-        part.stream
-        for program in programs
-        for part in program.parts
-        if part.call is not None
+        part.stream for program in programs for part in program.parts if part.call is not None
     }
     return tuple(sorted(streams))
 

@@ -28,13 +28,7 @@ from torch.distributed import ProcessGroup
 
 from rehearsal.calibration.torch_engine.collectives import Peers, perform
 from rehearsal.calibration.torch_engine.timed.clock import Arrival, Ending, sleep_until
-from rehearsal.calibration.torch_engine.timed.program import (
-    Call,
-    Kind,
-    Part,
-    Program,
-    Receive,
-)
+from rehearsal.calibration.torch_engine.timed.program import Call, Kind, Part, Program, Receive
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.primitives.workload import Stream
 from rehearsal.topologies.units import Bytes, Seconds
@@ -85,9 +79,7 @@ class Walker:
             for receive in self.program.receives
         }
 
-    def step(
-        self, arrivals: Mapping[int, Arrival], begin: Seconds
-    ) -> dict[int, Moments]:
+    def step(self, arrivals: Mapping[int, Arrival], begin: Seconds) -> dict[int, Moments]:
         """Walk the program once and return when each op was ready and ended.
 
         Args:
@@ -123,34 +115,24 @@ class Walker:
         return torch.full((_length(size),), float(self.program.rank + 1))
 
     def _receiving(self, receive: Receive) -> Any:
-        peers = self.peers(
-            receive.stream, receive.op, (receive.sender, self.program.rank), 1
-        )
+        peers = self.peers(receive.stream, receive.op, (receive.sender, self.program.rank), 1)
         return peers, peers.receive(0, self.tensors[receive.op])
 
     def _take(self, _each: Receive, receiving: tuple[Peers, Any]) -> None:
         peers, work = receiving
         peers.wait([work])
 
-    def peers(
-        self, stream: Stream, tag: int, members: Sequence[int], place: int
-    ) -> Peers:
+    def peers(self, stream: Stream, tag: int, members: Sequence[int], place: int) -> Peers:
         """The other participants of a message of a stream."""
         return Peers(
-            members=members,
-            place=place,
-            group=self.groups[stream],
-            tag=tag,
-            patience=self.patience,
+            members=members, place=place, group=self.groups[stream], tag=tag, patience=self.patience
         )
 
 
 class _Step:
     """One step of a walker: its queues, its endings, and what they saw."""
 
-    def __init__(
-        self, walker: Walker, arrivals: Mapping[int, Arrival], begin: Seconds
-    ) -> None:
+    def __init__(self, walker: Walker, arrivals: Mapping[int, Arrival], begin: Seconds) -> None:
         self.walker, self.begin = walker, begin
         parts = walker.program.parts
         self.endings: dict[int, Ending | Arrival] = {
@@ -168,8 +150,7 @@ class _Step:
     def run(self) -> None:
         """Issue all ops and wait for their ends."""
         threads = [
-            Thread(target=self._serve, args=(queue,), daemon=True)
-            for queue in self.queues.values()
+            Thread(target=self._serve, args=(queue,), daemon=True) for queue in self.queues.values()
         ]
         sleep_until(self.begin)
         for thread in threads:

@@ -63,9 +63,7 @@ def compare(first: Plan, second: Plan, engine: Engine = "event") -> Comparison:
     )
 
 
-def _attributed(
-    groups: list[_Group], outcomes: _Outcomes
-) -> tuple[list[_Group], list[Numbers]]:
+def _attributed(groups: list[_Group], outcomes: _Outcomes) -> tuple[list[_Group], list[Numbers]]:
     """Keys that change together, and the share of each group of them."""
 
     def value(chosen: frozenset[int]) -> Numbers:
@@ -90,11 +88,7 @@ class _Outcomes:
     """Predictions with some values of the second plan, each made once."""
 
     def __init__(
-        self,
-        first: Plan,
-        second: Plan,
-        changed: dict[str, Change],
-        engine: Engine,
+        self, first: Plan, second: Plan, changed: dict[str, Change], engine: Engine
     ) -> None:
         self._first, self._second, self._engine = first, second, engine
         self._changed = changed

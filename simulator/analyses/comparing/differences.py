@@ -6,10 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.defaults import (
-    automatic_values,
-    with_micro_batches,
-)
+from rehearsal.simulator.prediction.defaults import automatic_values, with_micro_batches
 
 _SAYS_NOTHING = {"title", "description", "expect"}
 _DERIVED = "parallelism.data"  # of the other degrees and the devices

@@ -22,10 +22,7 @@ def draw_comparison(comparison: Comparison) -> Figure:
     """Changes of the step time, the largest on top; they add up to the whole change."""
     moved = sorted(
         (
-            (
-                "\n".join(starmap(change_text, each.values.items())),
-                each.moved.step_time_s,
-            )
+            ("\n".join(starmap(change_text, each.values.items())), each.moved.step_time_s)
             for each in comparison.differences
             if each.is_of_steps
         ),

@@ -15,19 +15,10 @@ from rehearsal.simulator.planning.node_devices import has_other_devices
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.prediction.predict import predict
-from rehearsal.topologies.units import (
-    dollars,
-    format_duration,
-    format_memory,
-    format_quantity,
-)
+from rehearsal.topologies.units import dollars, format_duration, format_memory, format_quantity
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.analyses.comparing.comparison import (
-        Comparison,
-        Difference,
-        Outcome,
-    )
+    from rehearsal.simulator.analyses.comparing.comparison import Comparison, Difference, Outcome
 
 _LABEL = 38  # columns
 _SHORT = {"exposed_communication_s": "comm", "bubble_s": "bubble"}
@@ -73,10 +64,7 @@ def _of_steps_alone(comparison: Comparison) -> list[Difference]:
 def _named(difference: Difference, cells: list[str]) -> list[list[str]]:
     """Cells behind the first of the keys that change together, and the others."""
     first, *others = (change_text(key, pair) for key, pair in difference.values.items())
-    return [
-        [first, *cells],
-        *([f"  and {each}", *[""] * len(cells)] for each in others),
-    ]
+    return [[first, *cells], *([f"  and {each}", *[""] * len(cells)] for each in others)]
 
 
 def _run_rows(comparison: Comparison) -> list[list[str]]:
@@ -123,10 +111,7 @@ def _said(comparison: Comparison) -> str:
     ):
         capacity = _capacity(plan)
         if outcome.memory_peak_bytes > capacity:
-            said += (
-                f" Out of memory {name} the change: GPU capacity is "
-                f"{format_memory(capacity)}."
-            )
+            said += f" Out of memory {name} the change: GPU capacity is {format_memory(capacity)}."
     if len(comparison.differences) > MOST_EXACT:
         said += (
             f" Each key's contribution is averaged over {comparison.num_orders}"

@@ -68,8 +68,7 @@ class Learnt:
             "samples_per_s": curve.samples_per_s,
             "curve": curve.to_json(),
             "tried": [
-                {"rate": rate, "diverged_at_s": tried.diverged_at}
-                for rate, tried in self.others
+                {"rate": rate, "diverged_at_s": tried.diverged_at} for rate, tried in self.others
             ],
         }
 
@@ -116,9 +115,7 @@ class Learning:
                 heading,
                 *(
                     f"  {line}"
-                    for line in aligned(
-                        rows, num_left=len(rows[0]) - len(_HEADINGS) + 2
-                    )
+                    for line in aligned(rows, num_left=len(rows[0]) - len(_HEADINGS) + 2)
                 ),
             ]
         )

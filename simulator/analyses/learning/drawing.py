@@ -41,10 +41,7 @@ def _time(seconds: float) -> str:
 def draw_learning(comparison: Learning) -> Figure:
     """A panel for each value that plans are compared at, and a line for each plan."""
     panels = comparison.panels
-    figure = Figure(
-        figsize=(2.5 + 5 * len(panels), 4.8),
-        layout="constrained",
-    )
+    figure = Figure(figsize=(2.5 + 5 * len(panels), 4.8), layout="constrained")
     drawn = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
     for axes, (values, panel) in zip(drawn, panels.items(), strict=True):
         _draw_panel(axes, panel, comparison.target)
@@ -71,9 +68,7 @@ def _draw_panel(axes: Axes, panel: Mapping[str, Learnt], target: float) -> None:
         dash = _DASHES[number // len(_COLOURS) % len(_DASHES)]
         times, losses = [p.time for p in points[1:]], [p.loss for p in points[1:]]
         diverged_at = learnt.curve.diverged_at
-        axes.plot(
-            times, losses, color=colour, linestyle=dash, linewidth=1.6, label=name
-        )
+        axes.plot(times, losses, color=colour, linestyle=dash, linewidth=1.6, label=name)
         if reached := learnt.curve.reaches(target):
             axes.plot(reached.time, reached.loss, "o", color=colour, markersize=5)
         if diverged_at is not None:

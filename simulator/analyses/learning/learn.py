@@ -69,9 +69,7 @@ def learn(  # noqa: PLR0913 - plans, and what they learn
         ValueError: the problem name is unknown.
     """
     if isinstance(problem, str) and problem not in PROBLEMS:
-        raise ValueError(
-            f"unknown problem '{problem}'; available: {', '.join(PROBLEMS)}"
-        )
+        raise ValueError(f"unknown problem '{problem}'; available: {', '.join(PROBLEMS)}")
     if isinstance(plans, Plan | str | os.PathLike):
         plans = [plans]
     loaded = [each if isinstance(each, Plan) else Plan.load(each) for each in plans]
@@ -144,8 +142,7 @@ def recorded(plan: Plan, batches: int, seed: int) -> Setting:
     steps = batches * setting.steps_per_batch
     if steps > MAX_GRADIENTS:
         problem = (
-            f"{batches:,} batches need {steps:,} gradient computations, which exceeds"
-            " the limit"
+            f"{batches:,} batches need {steps:,} gradient computations, which exceeds the limit"
         )
         remedy = f"use at most {MAX_GRADIENTS // setting.steps_per_batch:,} batches"
         raise PlanError([Fault("batches", problem, remedy)])

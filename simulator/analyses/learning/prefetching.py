@@ -14,10 +14,7 @@ from itertools import islice
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.batches import Batches
-from rehearsal.simulator.analyses.learning.problems.problem import (
-    Problem,
-    StackedProblem,
-)
+from rehearsal.simulator.analyses.learning.problems.problem import Problem, StackedProblem
 from rehearsal.topologies.graphs.arrays import Floats
 
 _MAX_SAMPLES = 512  # of a stack, so that its tensors stay in the CPU's cache

@@ -8,18 +8,10 @@ from functools import cached_property
 import numpy as np
 
 from rehearsal.simulator.analyses.learning.batches import Batches
-from rehearsal.simulator.analyses.learning.optimizers import (
-    OPTIMIZERS,
-    Optimizer,
-    lbfgs,
-)
+from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS, Optimizer, lbfgs
 from rehearsal.simulator.analyses.learning.prefetching import Prefetcher, Steps
 from rehearsal.simulator.analyses.learning.problems.problem import Problem
-from rehearsal.simulator.planning.tables.schemes import (
-    ELASTICITY,
-    OUTER_MOMENTUM,
-    OUTER_RATE,
-)
+from rehearsal.simulator.planning.tables.schemes import ELASTICITY, OUTER_MOMENTUM, OUTER_RATE
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.topologies.graphs.arrays import Floats
 

@@ -77,8 +77,7 @@ def answers(points: Sequence[Point], *, is_interrupted: bool = False) -> str:
     lines = []
     for label, curve in found.items():
         alone = [
-            replace(p, settings={k: v for k, v in p.settings.items() if k in SIZES})
-            for p in curve
+            replace(p, settings={k: v for k, v in p.settings.items() if k in SIZES}) for p in curve
         ]
         lines.append(f"{label}: {' '.join(answer(alone).splitlines())}")
     if sizes(points):
@@ -130,9 +129,7 @@ def _limited(limit: Step, best: list[tuple[Point, Measures]]) -> str:
         lines.append(f"It takes {_gain(faster[0], 'to beat')}.")
     elif faster:
         top = max(faster, key=lambda step: step.gain)
-        lines.append(
-            f"Throughput peaks at {_gain(top, f'with {top.gain:.2f}x that of')}."
-        )
+        lines.append(f"Throughput peaks at {_gain(top, f'with {top.gain:.2f}x that of')}.")
     elif beyond:
         lines.append("No larger size in the sweep is faster.")
     return "\n".join([" ".join(lines), _reason(limit)])
@@ -145,8 +142,7 @@ def _slower(gain: Ratio) -> str:
 def _gain(step: Step, relation: str) -> str:
     larger = counted(step.after.devices or 0, noun_of([step.after]))
     return (
-        f"{larger} {relation} {step.before.devices:,}"
-        f" ({_efficiency(step):.0%} scaling efficiency)"
+        f"{larger} {relation} {step.before.devices:,} ({_efficiency(step):.0%} scaling efficiency)"
     )
 
 
@@ -204,8 +200,7 @@ def _best(points: Sequence[Point]) -> str:
 def _unlike(points: Sequence[Point]) -> str:
     """Name the point with the highest MFU among different models."""
     first, best = max(
-        ((point, measures) for point, measures in ranking(points)),
-        key=lambda pair: pair[1].mfu,
+        ((point, measures) for point, measures in ranking(points)), key=lambda pair: pair[1].mfu
     )
     return (
         "These models differ in FLOPs per sample, so samples/s are not comparable."

@@ -16,12 +16,7 @@ from rehearsal.simulator.output.reporting.frames import Tabular
 from rehearsal.simulator.output.reporting.plain import csv_text
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.prediction import Engine
-from rehearsal.simulator.prediction.sweeping.points import (
-    SIZES,
-    Measures,
-    Point,
-    same_work,
-)
+from rehearsal.simulator.prediction.sweeping.points import SIZES, Measures, Point, same_work
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio
 
@@ -102,9 +97,7 @@ class Scaling(Tabular):
             "speedup": speedup,
             "efficiency": efficiency,
             "mfu": measures and measures.mfu,
-            "exposed_communication_share": (
-                measures and measures.share("exposed_communication_s")
-            ),
+            "exposed_communication_share": (measures and measures.share("exposed_communication_s")),
             "bubble_share": measures and measures.share("bubble_s"),
             "host_share": measures and measures.share("host_s"),
             "memory_peak_bytes": measures and measures.memory_peak_bytes,

@@ -68,9 +68,7 @@ def _curve(scaling: Scaling) -> Figure:
     curves = labelled_curves(scaling.points)
     is_detailed = len(curves) <= _MAX_DETAILED
     answer = scaling.answer.splitlines()
-    said = "\n".join(
-        fill(line, _COLUMNS) for line in (answer if is_detailed else answer[-1:])
-    )
+    said = "\n".join(fill(line, _COLUMNS) for line in (answer if is_detailed else answer[-1:]))
     layout = ConstrainedLayoutEngine(w_pad=0.12, h_pad=0.08)
     height = max(4.2, 2.0 + 0.22 * len(curves)) + 0.16 * len(said.splitlines())
     width = 10.5 + 0.07 * max(map(len, curves))
@@ -93,10 +91,7 @@ def _curve(scaling: Scaling) -> Figure:
     handles: list[Line2D | Patch] = []
     for number, (label, points) in enumerate(curves.items()):
         colour = to_hex(colormaps["tab10"](number % 10))
-        style: dict[str, Any] = {
-            "color": colour,
-            "marker": _MARKERS[number % len(_MARKERS)],
-        }
+        style: dict[str, Any] = {"color": colour, "marker": _MARKERS[number % len(_MARKERS)]}
         _draw_line(left, points, time, style)
         _draw_line(right, points, efficiency, style)
         name = (label or "predicted") + ("" if sizes(points) else " (cannot run)")
@@ -123,10 +118,7 @@ def _curve(scaling: Scaling) -> Figure:
 
 
 def _draw_line(
-    axes: Axes,
-    points: Sequence[Point],
-    height: Callable[[Point], float],
-    style: Mapping[str, Any],
+    axes: Axes, points: Sequence[Point], height: Callable[[Point], float], style: Mapping[str, Any]
 ) -> None:
     """Connect the fastest point of each size; mark the others and the limit."""
     best = [point for point, _ in sizes(points)]
@@ -147,8 +139,7 @@ def _off_line(points: Sequence[Point]) -> list[Point]:
 
 def _draw_interval(axes: Axes, best: _Series, unit: str, colour: str) -> None:
     low, high = (
-        [number_in(measures.interval_s[side], unit) for _, measures in best]
-        for side in (0, 1)
+        [number_in(measures.interval_s[side], unit) for _, measures in best] for side in (0, 1)
     )
     devices = [measures.devices for _, measures in best]
     axes.fill_between(devices, low, high, color=colour, alpha=0.13, linewidth=0)
@@ -207,13 +198,9 @@ def bars(scaling: Scaling) -> Figure:
     shown = sorted(_predicted(scaling), key=lambda pair: -pair[1].flop_per_s)
     left_out = len(shown) - _MAX_BARS
     shown = shown[:_MAX_BARS]
-    figure = Figure(
-        figsize=(9.5, 1.7 + 0.34 * max(1, len(shown))), layout="constrained"
-    )
+    figure = Figure(figsize=(9.5, 1.7 + 0.34 * max(1, len(shown))), layout="constrained")
     axes = figure.subplots()
-    figure.suptitle(
-        scaling.title, x=0.012, ha="left", fontsize=12, fontweight="bold", color=INK
-    )
+    figure.suptitle(scaling.title, x=0.012, ha="left", fontsize=12, fontweight="bold", color=INK)
     if not shown:
         axes.set_axis_off()
         axes.text(0, 0.5, scaling.answer, va="center", color=ALARM)
@@ -241,9 +228,7 @@ def bars(scaling: Scaling) -> Figure:
     return figure
 
 
-def _draw_point(
-    axes: Axes, row: int, point: Point, measures: Measures, unit: str
-) -> None:
+def _draw_point(axes: Axes, row: int, point: Point, measures: Measures, unit: str) -> None:
     left = 0.0
     for part in PART_KEYS:
         width = number_in(getattr(measures.breakdown, part), unit)

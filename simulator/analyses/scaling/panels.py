@@ -86,12 +86,7 @@ def _choices(scalings: list[Scaling], keys: list[str]) -> list[_Choice]:
     return [tuple(zip(keys, chosen, strict=True)) for chosen in product(*values)]
 
 
-def _draw_panel(
-    axes: Axes,
-    scaling: Scaling,
-    chosen: _Choice,
-    lines: list[_Choice],
-) -> None:
+def _draw_panel(axes: Axes, scaling: Scaling, chosen: _Choice, lines: list[_Choice]) -> None:
     """Draw the lines of a panel; the later ones are thinner, and on top."""
     axes.axhline(100, color=FAINT, linestyle=(0, (4, 3)), linewidth=1)
     sizes: set[int] = set()

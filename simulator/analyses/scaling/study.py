@@ -117,9 +117,7 @@ def study(  # noqa: PLR0913 - as `scale`
             keep(Study(scalings=(*scalings, last)))
 
     for plan in plans:
-        scalings.append(
-            scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=keep_all)
-        )
+        scalings.append(scale(plan, over, engine, weak=weak, on=on, fresh=fresh, keep=keep_all))
         if scalings[-1].is_interrupted:
             break
     return Study(scalings=tuple(scalings))

@@ -113,10 +113,7 @@ def combinations(over: Over, *, weak: bool = False) -> list[dict[str, Any]]:
         raise PlanError(faults, "the request")
     together = {_keys(k): v for k, v in over.items()}
     choices = (
-        [
-            list(zip(group, each if len(group) > 1 else (each,), strict=True))
-            for each in v
-        ]
+        [list(zip(group, each if len(group) > 1 else (each,), strict=True)) for each in v]
         for group, v in together.items()
     )
     return [dict(chain(*chosen)) for chosen in product(*choices)]
@@ -130,9 +127,7 @@ def _keys(group: str | Iterable[str]) -> tuple[str, ...]:
 def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
     """Faults in the request as a whole."""
     if not over:
-        yield Fault(
-            "over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}'
-        )
+        yield Fault("over", "has no key to sweep", 'use e.g. {"cluster.nodes": [8, 16]}')
     named = [key for each in over for key in _keys(each)]
     for key in dict.fromkeys(named):
         if key not in plan_keys():
@@ -146,18 +141,13 @@ def _faults(over: Over, *, weak: bool) -> Iterator[Fault]:
         elif not values:
             yield Fault(key, "has no values")
         elif key != together and any(
-            not isinstance(each, list | tuple) or len(each) != len(together)
-            for each in values
+            not isinstance(each, list | tuple) or len(each) != len(together) for each in values
         ):
             problem = f"needs {len(together)} values per point, got {values!r}"
             yield Fault(key, problem)
     if weak and _BATCH in named:
-        problem = (
-            "cannot be swept with weak scaling, which derives it from the GPU count"
-        )
-        yield Fault(
-            _BATCH, problem, "remove this key from the sweep, or turn off weak scaling"
-        )
+        problem = "cannot be swept with weak scaling, which derives it from the GPU count"
+        yield Fault(_BATCH, problem, "remove this key from the sweep, or turn off weak scaling")
 
 
 def _adjustments(
@@ -186,9 +176,7 @@ def _adjustments(
         per_device = Fraction(plan.batch.global_, plan.world_size)
         notes.append(f"weak scaling: {_BATCH} is {per_device} per GPU, as in the plan")
         if not has_other_size:
-            notes.append(
-                "no swept key changes the GPU count, so the batch size is constant"
-            )
+            notes.append("no swept key changes the GPU count, so the batch size is constant")
     elif has_other_size and _BATCH not in keys:
         notes.append(f"strong scaling: {_BATCH} = {plan.batch.global_} at every point")
     return extra, notes
@@ -210,19 +198,13 @@ def _idle_notes(plan: Plan, settings: Iterable[Mapping[str, Any]]) -> list[str]:
         for key in _without_idle(plan, setting):
             where.setdefault(key, {})[str(setting[_ZERO])] = None
     return [
-        f"the plan's {key} is ignored where it does not apply, at zero = "
-        f"{', '.join(values)}"
+        f"the plan's {key} is ignored where it does not apply, at zero = {', '.join(values)}"
         for key, values in where.items()
     ]
 
 
 def _asked(
-    plan: Plan,
-    settings: Mapping[str, Any],
-    extra: Mapping[str, Any],
-    engine: Engine,
-    *,
-    weak: bool,
+    plan: Plan, settings: Mapping[str, Any], extra: Mapping[str, Any], engine: Engine, *, weak: bool
 ) -> Question | Point:
     """What to predict at a point; the point itself where there is no such plan."""
     devices = _num_devices(plan, settings)
@@ -231,16 +213,9 @@ def _asked(
         batch = Fraction(plan.batch.global_ * devices, plan.world_size)
         if batch.denominator != 1:
             per_device = Fraction(plan.batch.global_, plan.world_size)
-            reason = (
-                f"{_BATCH}: {per_device} samples per GPU x {devices} GPUs is not an"
-                " integer"
-            )
+            reason = f"{_BATCH}: {per_device} samples per GPU x {devices} GPUs is not an integer"
             return Point(
-                settings=settings,
-                devices=devices,
-                plan=None,
-                status="invalid",
-                reason=reason,
+                settings=settings, devices=devices, plan=None, status="invalid", reason=reason
             )
         changes[_BATCH] = int(batch)
     return Question(plan, settings, changes, engine, devices)

@@ -18,14 +18,7 @@ if TYPE_CHECKING:
 
 WIDTH = 80
 # Columns that go first where a table is too wide, by heading.
-_SPARED: tuple[str, ...] = (
-    "90 % interval",
-    "host",
-    "speedup",
-    "bubble",
-    "samples/s",
-    "data",
-)
+_SPARED: tuple[str, ...] = ("90 % interval", "host", "speedup", "bubble", "samples/s", "data")
 _SPARED += ("batch", "comm", "memory", "tokens/s", "MFU", "efficiency")
 
 _Row = dict[str, Any]
@@ -79,16 +72,11 @@ def cells(scaling: Scaling) -> tuple[list[str], list[tuple[list[str], str]]]:
 
 def _last(names: dict[str, str]) -> set[str]:
     """Columns that already stand there as a key that varies."""
-    return {"data"} & set(names.values()) | (
-        {"batch"} if "batch.global" in names else set()
-    )
+    return {"data"} & set(names.values()) | ({"batch"} if "batch.global" in names else set())
 
 
 def _written(row: _Row, columns: list[_Column]) -> list[str]:
-    return [
-        _NOTHING if row[name] is None else write(row[name])
-        for _, name, write in columns
-    ]
+    return [_NOTHING if row[name] is None else write(row[name]) for _, name, write in columns]
 
 
 def _status(row: _Row) -> tuple[str, str]:
@@ -163,9 +151,7 @@ def _rank(row: _Row) -> tuple[float, float]:
 
 def _numbered(scaling: Scaling) -> dict[str, int]:
     """Reasons why points have no prediction, each once, with its number."""
-    reasons = dict.fromkeys(
-        part for row in scaling.rows for part in _parts(row["reason"])
-    )
+    reasons = dict.fromkeys(part for row in scaling.rows for part in _parts(row["reason"]))
     return {reason: number for number, reason in enumerate(reasons, 1)}
 
 
@@ -191,9 +177,7 @@ def html_table(scaling: Scaling) -> str:
         data = "".join(f"<td>{escape(cell)}</td>" for cell in row)
         lines.append(f"<tr{tip}>{data}</tr>")
         if reason:
-            lines.append(
-                f'<tr><td colspan="{len(row)}"><i>{escape(reason)}</i></td></tr>'
-            )
+            lines.append(f'<tr><td colspan="{len(row)}"><i>{escape(reason)}</i></td></tr>')
     notes = "".join(f"<br><small>{escape(note)}</small>" for note in scaling.notes)
     said = escape(scaling.answer).replace("\n", "<br>")
     return (

@@ -7,21 +7,11 @@ from typing import TYPE_CHECKING
 
 from rehearsal.simulator.analyses.scaling.answer import PART_NAMES
 from rehearsal.simulator.analyses.scaling.stopping import PARTS
-from rehearsal.simulator.analyses.search.evaluation import (
-    fits,
-    is_estimate,
-    is_launchable,
-    is_safe,
-)
+from rehearsal.simulator.analyses.search.evaluation import fits, is_estimate, is_launchable, is_safe
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.measured_kinds import is_unmeasured
 from rehearsal.simulator.analyses.search.whole_run import spent
-from rehearsal.simulator.analyses.search.wording import (
-    description,
-    gpus,
-    stage_layers,
-    step,
-)
+from rehearsal.simulator.analyses.search.wording import description, gpus, stage_layers, step
 from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.stages import stage_list
 from rehearsal.simulator.planning.libraries import unsupported
@@ -144,9 +134,7 @@ def _own(search: Search) -> list[str]:
     lines, change = [f"{text}."], search.first_change
     if change and change.measures and not _are_equal(change.measures, own.measures):
         time = format_quantity(change.measures.step_time_s, "s")
-        lines.append(
-            f"First change to try: {described(change.settings)} ({time} per step)."
-        )
+        lines.append(f"First change to try: {described(change.settings)} ({time} per step).")
     return lines
 
 
@@ -195,11 +183,7 @@ def slower_by(search: Search, point: Point) -> str:
     best = search.ranked[0].measures
     if point is search.ranked[0] or best is None:
         return ""
-    return (
-        "equal"
-        if _are_equal(measures, best)
-        else _SHORT_NAMES[_worst_part(best, measures)]
-    )
+    return "equal" if _are_equal(measures, best) else _SHORT_NAMES[_worst_part(best, measures)]
 
 
 def _worst_part(best: Measures, other: Measures) -> str:

@@ -75,9 +75,7 @@ class Candidates:
         """Price no further layer layouts."""
         self._max_priced = 0
 
-    def _push(
-        self, time: Seconds, action: Callable[[Any], None] | None, item: Any
-    ) -> None:
+    def _push(self, time: Seconds, action: Callable[[Any], None] | None, item: Any) -> None:
         heappush(self._queue, (time, next(self._order), action, item))
 
     def _price(self, layer: LayerLayout) -> None:
@@ -96,8 +94,7 @@ class Candidates:
         """Queue each schedule of a layout, under a bound that includes the sharding."""
         estimator, passes = self.estimator, self.estimator.ideal(layout)
         shardings = [
-            layout._replace(zero=zero, shard=shard)
-            for zero, shard in self._space.shardings(layout)
+            layout._replace(zero=zero, shard=shard) for zero, shard in self._space.shardings(layout)
         ]
         memories = [estimator.memory(each, passes) for each in shardings]
         least = min(memories, default=inf)
@@ -136,9 +133,7 @@ class Candidates:
                     self._pruned["out of memory"] += 1
                     continue
                 time = self.estimator.step_time(each, passes)
-                self._push(
-                    time, None, (each, Estimate(time, memory, time - passes.time))
-                )
+                self._push(time, None, (each, Estimate(time, memory, time - passes.time)))
                 self._walk_at(time, layout)
                 self._max_priced = self._max_priced and _MAX_PRICED
             if least > self._memory:
@@ -153,9 +148,7 @@ class Candidates:
             each
             for each in dict.fromkeys(options)
             if self._space.keeps_stages(each)
-            and (
-                each.pipeline == 1 or self._space.supports(each, ("stages", "balance"))
-            )
+            and (each.pipeline == 1 or self._space.supports(each, ("stages", "balance")))
         ]
 
     def _walk_over(self, time: Seconds, memory: Bytes, layout: Layout) -> None:

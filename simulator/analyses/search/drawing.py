@@ -11,12 +11,7 @@ from matplotlib.patches import Patch
 from rehearsal.simulator.analyses.search.advice import incomplete
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.table import title
-from rehearsal.simulator.analyses.search.wording import (
-    degrees,
-    gpus,
-    schedule,
-    shard_group,
-)
+from rehearsal.simulator.analyses.search.wording import degrees, gpus, schedule, shard_group
 from rehearsal.simulator.output.plot.style import ALARM, FAINT, INK, PARTS, unit_of
 from rehearsal.simulator.prediction.sweeping.points import Measures, Point
 from rehearsal.topologies.units import Ratio, format_quantity, number_in
@@ -31,9 +26,7 @@ _CLIPPED: Ratio = 2.0  # of the slowest ranked layout: a longer bar is cut off
 def draw(search: Search) -> Figure:
     """One row per layout, the best on top."""
     rows = [(point, point.measures) for point in search.points if point.measures]
-    figure = Figure(
-        figsize=(10.0, 1.6 + 0.46 * max(len(rows), 1)), layout="constrained"
-    )
+    figure = Figure(figsize=(10.0, 1.6 + 0.46 * max(len(rows), 1)), layout="constrained")
     heading = "\n".join([*incomplete(search), title(search)])
     figure.suptitle(heading, x=0.012, ha="left", fontsize=12, fontweight="bold")
     if not rows:
@@ -87,9 +80,7 @@ def _draw_times(axes: Axes, search: Search, rows: list[Measures]) -> None:
                 width = scale * number_in(getattr(measures.breakdown, part), unit)
                 axes.barh(row, width, left=left, height=0.66, color=colour)
                 left += width
-        text = format_quantity(measures.step_time_s, "s") + "\n (not to scale)" * (
-            scale < 1
-        )
+        text = format_quantity(measures.step_time_s, "s") + "\n (not to scale)" * (scale < 1)
         axes.text(left, row, f" {text}", va="center", color=INK, fontsize=8.5)
     axes.set_xlim(0, 1.2 * number_in(end, unit))
     axes.set_xlabel(f"step time [{unit}]")

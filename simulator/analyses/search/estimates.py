@@ -12,12 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from rehearsal.simulator.analyses.search.layer_costs import (
-    Cost,
-    KnownRows,
-    LayerCosts,
-    layer_costs,
-)
+from rehearsal.simulator.analyses.search.layer_costs import Cost, KnownRows, LayerCosts, layer_costs
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.pipeline_estimate import (
     PAIR_OVERLAP,
@@ -31,11 +26,7 @@ from rehearsal.simulator.analyses.search.space import LayerLayout, Space
 from rehearsal.simulator.analyses.search.stages import stage_sizes
 from rehearsal.simulator.lowering.stage_work import sends_parts
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.step.job import (
-    make_pricer,
-    plan_lateness,
-    plan_profile,
-)
+from rehearsal.simulator.prediction.step.job import make_pricer, plan_lateness, plan_profile
 from rehearsal.simulator.pricing.pricer import Pricer
 from rehearsal.simulator.primitives.schedules.table import SCHEDULES
 from rehearsal.simulator.primitives.workload import Message
@@ -111,8 +102,7 @@ class Estimator:
             kept = max(kept, total[Cost.DEFERRED] * min(count, ranks / 2))
         share = _LEAST_SHARE if ranks > 1 else 1.0
         return Estimate(
-            float(count * max(work, total[Cost.HOST]) / ranks + fill),
-            float(share * kept / ranks),
+            float(count * max(work, total[Cost.HOST]) / ranks + fill), float(share * kept / ranks)
         )
 
     def ideal(self, layout: Layout) -> PipelineEstimate:
@@ -135,9 +125,7 @@ class Estimator:
         template, count = self._space.template(layout), self._space.microbatches(layout)
         if count not in self._lateness:
             plan = self._space.sketch(layout)
-            self._lateness[count] = plan_lateness(
-                plan, self._pricer(plan).profile, count
-            )
+            self._lateness[count] = plan_lateness(plan, self._pricer(plan).profile, count)
         send = 0.0
         if layout.pipeline > 1:
             parts = layout.tensor if sends_parts(template) else 1
@@ -171,9 +159,7 @@ class Estimator:
         if key not in self._sends:
             pricer = self._mesh_pricer(plain)
             near, far = (
-                pricer.message_time(
-                    Message("send", "send", "pipeline", size, (0, rank))
-                )
+                pricer.message_time(Message("send", "send", "pipeline", size, (0, rank)))
                 for rank in (1, layout.pipeline - 1)
             )
             self._sends[key] = float(near + far) / 2
@@ -183,9 +169,7 @@ class Estimator:
         key = (*_mesh(layout), layout.zero)
         if key not in self._shardings:
             self._shardings[key] = ShardingEstimate(
-                self._space.sketch(layout),
-                self.costs(layout),
-                partial(self._mesh_pricer, layout),
+                self._space.sketch(layout), self.costs(layout), partial(self._mesh_pricer, layout)
             )
         return self._shardings[key]
 

@@ -67,9 +67,7 @@ class Evaluator:
     def predict(self, layout: Layout) -> Point:
         """Predict a layout, by an estimate on a large graph; results are cached."""
         is_long = self.work_of(layout) > _ALWAYS_ESTIMATED
-        return self._answer(
-            layout, Estimate(max_overlap=inf) if is_long else Estimate()
-        )
+        return self._answer(layout, Estimate(max_overlap=inf) if is_long else Estimate())
 
     def simulate(self, layout: Layout) -> Point:
         """The same with the event engine on any network."""
@@ -87,9 +85,7 @@ class Evaluator:
         """The work of predicting a layout; see `work`."""
         plan = self._request.plan
         count = plan.batch.global_ // (layout.micro * layout.data)
-        short = microbatches_to_run(
-            plan.cluster, layout.schedule, layout.pipeline, count
-        )
+        short = microbatches_to_run(plan.cluster, layout.schedule, layout.pipeline, count)
         # If a short step does not reach a steady state, the whole step is simulated.
         microbatches = (short + count) / 2
         passes = layout.num_stages
@@ -126,9 +122,7 @@ def _memory(point: Point, request: Request) -> Bytes:
     measures = point.measures
     if measures is None or not point.is_feasible:
         return inf
-    return (
-        measures.memory_peak_bytes / measures.memory_capacity_bytes * request.capacity
-    )
+    return measures.memory_peak_bytes / measures.memory_capacity_bytes * request.capacity
 
 
 def fits(point: Point, request: Request) -> bool:

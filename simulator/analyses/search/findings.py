@@ -29,9 +29,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _LATER_KEYS = tuple(KEYS[name] for name in ("expert_tensor", "shard", "stages"))
-_LAST_KEYS = tuple(
-    KEYS[name] for name in ("context_method", "overlap_passes", "recompute_modules")
-)
+_LAST_KEYS = tuple(KEYS[name] for name in ("context_method", "overlap_passes", "recompute_modules"))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -116,9 +114,7 @@ class Search(Tabular):
         """One flat row for each of `points`, in SI base units."""
         ranks = {id(point): rank for rank, point in enumerate(self.ranked, 1)}
         rows = []
-        for point, row in zip(
-            self.points, self._scaling(self.points).rows, strict=True
-        ):
+        for point, row in zip(self.points, self._scaling(self.points).rows, strict=True):
             # New columns go last, for programs that read the CSV by position.
             later = {key: row.pop(key) for key in _LATER_KEYS}
             later[KEYS["stages"]] = _spaced(later[KEYS["stages"]])
@@ -164,8 +160,7 @@ class Search(Tabular):
             "risky": self._json(self.risky),
             "num_priced": self.num_priced,
             "left_out": [
-                {"reason": reason, "count": count}
-                for reason, count in self.left_out.items()
+                {"reason": reason, "count": count} for reason, count in self.left_out.items()
             ],
             "first_change": change
             and {

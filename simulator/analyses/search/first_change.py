@@ -66,9 +66,7 @@ def first_change(
     found = gains([(name,) for name in names])
     enough = step_time(own) - _LARGE * (step_time(own) - step_time(best))
     if not any(step_time(point) < enough for point, _ in found):
-        found += gains(
-            [p for p in combinations(names, 2) if not _ENABLING.isdisjoint(p)]
-        )
+        found += gains([p for p in combinations(names, 2) if not _ENABLING.isdisjoint(p)])
     if not found:
         return None
     point, settings = min(found, key=lambda each: merit(each[0], request))

@@ -14,17 +14,11 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.aliases import canonical_key, canonical_tables
 from rehearsal.simulator.planning.tables.index import ParallelismSection
 from rehearsal.simulator.planning.text.file_references import anchored
-from rehearsal.simulator.planning.text.overrides import (
-    Override,
-    overridden,
-    overrides_from,
-)
+from rehearsal.simulator.planning.text.overrides import Override, overridden, overrides_from
 from rehearsal.simulator.planning.text.reading import read_sections
 
 # Keys that are an error once the degree or schedule that they configure is removed.
-_DEPENDENT = (
-    *("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes"),
-)
+_DEPENDENT = (*("async_tensor", "expert_imbalance", "expert_neighbours", "expert_nodes"),)
 
 
 class Job(NamedTuple):
@@ -63,17 +57,12 @@ class Job(NamedTuple):
         try:
             return Job(self.plan.replace(changes), self.problem)
         except PlanError as error:
-            tables = self.plan.model_dump(
-                by_alias=True, exclude_unset=True, exclude_none=True
-            )
+            tables = self.plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
             return _without_layout(tables, overrides_from(changes), keep, error)
 
 
 def _without_layout(
-    tables: Mapping[str, Any],
-    overrides: list[Override],
-    keep: Sequence[str],
-    error: PlanError,
+    tables: Mapping[str, Any], overrides: list[Override], keep: Sequence[str], error: PlanError
 ) -> Job:
     """The job of a plan whose only errors are in its layout; else raise `error`."""
     content, faults = overridden(tables, overrides)
@@ -88,10 +77,7 @@ def _without_layout(
             valid = Plan.from_mapping(content, {**changes, "batch.global": samples})
             actual = valid.batch.with_derived(global_=batch.global_)
             fault = error.faults[0]
-            return Job(
-                valid.model_copy(update={"batch": actual}),
-                f"{fault.key}: {fault.problem}",
-            )
+            return Job(valid.model_copy(update={"batch": actual}), f"{fault.key}: {fault.problem}")
     raise error
 
 

@@ -13,16 +13,8 @@ from rehearsal.models.model import Layer
 from rehearsal.models.work import Share
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.stage_work import (
-    computed_share,
-    make_share,
-    plan_passes,
-)
-from rehearsal.simulator.lowering.stages import (
-    expert_parameters,
-    frozen_weights,
-    layer_parameters,
-)
+from rehearsal.simulator.lowering.stage_work import computed_share, make_share, plan_passes
+from rehearsal.simulator.lowering.stages import expert_parameters, frozen_weights, layer_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.logits import loss_setup
@@ -104,11 +96,7 @@ def layer_costs(plan: Plan, pricer: Pricer, known: KnownRows) -> LayerCosts:
     for layer in dict.fromkeys(layers):
         key = (
             *(layer, id(pricer.profile), mesh.tensor, mesh.context, mesh.sequence),
-            *(
-                plan.batch.micro,
-                share.samples,
-                layer.role == "block" and mesh.recompute,
-            ),
+            *(plan.batch.micro, share.samples, layer.role == "block" and mesh.recompute),
             mesh.context > 1 and mesh.context_method,
             plan.training.offload_parameters and mesh.shard,
             layer.expert_parameters and (mesh.expert, mesh.expert_tensor),

@@ -158,9 +158,7 @@ def changes(plan: Plan, layout: Layout) -> dict[str, Any]:
     if not can_pair(layout.schedule, layout.pipeline):
         layout = layout._replace(overlap_passes=None)
     found = left_out(mesh, layout.zero) | layout.settings
-    found |= {
-        f"parallelism.{name}": None for name in sorted(stale & mesh.model_fields_set)
-    }
+    found |= {f"parallelism.{name}": None for name in sorted(stale & mesh.model_fields_set)}
     if layout.shard == layout.data * layout.context and not _has_default_shard(plan):
         found[KEYS["shard"]] = None
     workers = num_workers(plan, layout.nodes)

@@ -23,11 +23,7 @@ from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.html import html_page
 from rehearsal.simulator.output.reporting.plain import csv_text
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.sweeping.points import (
-    Measures,
-    described,
-    short_names,
-)
+from rehearsal.simulator.prediction.sweeping.points import Measures, described, short_names
 from rehearsal.simulator.version import SCHEMA_VERSION
 from rehearsal.topologies.units import Ratio, Seconds
 

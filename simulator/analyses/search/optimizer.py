@@ -254,9 +254,7 @@ class Optimizer:
                 return
             self._pool.remove(entry)
             if self._predict(entry, self._request.safe_memory):
-                self._neighbour_work -= max(
-                    entry.work, _NEIGHBOUR_WORK / _MAX_NEIGHBOURS
-                )
+                self._neighbour_work -= max(entry.work, _NEIGHBOUR_WORK / _MAX_NEIGHBOURS)
 
     def _at_best(self, entry: _Entry) -> Seconds:
         """A neighbour's lowest plausible step time, given the errors so far [s]."""

@@ -136,9 +136,7 @@ def _by_rank(layout: Layout, stages: Table) -> Table:
     return found
 
 
-def _time(
-    layout: Layout, ranks: Table, work: Table, steady: Table, run: Execution
-) -> Seconds:
+def _time(layout: Layout, ranks: Table, work: Table, steady: Table, run: Execution) -> Seconds:
     """Time of all passes, given a micro-batch's time alone and in steady state [s]."""
     count, microbatches = layout.pipeline, run.microbatches
     chunks = layout.num_stages // count
@@ -181,9 +179,7 @@ def _time(
     return max(time, trip)
 
 
-def _activations(
-    layout: Layout, stages: Table, ranks: Table, microbatches: int
-) -> Table:
+def _activations(layout: Layout, stages: Table, ranks: Table, microbatches: int) -> Table:
     """Activations that each rank keeps at its peak [B]."""
     count = layout.pipeline
     saved, deferred = ranks[:, Cost.SAVED], ranks[:, Cost.DEFERRED]
@@ -211,7 +207,6 @@ def _activations(
         case _:
             in_flight = count - rank
     kept: Table = np.maximum(
-        np.minimum(in_flight, microbatches) * saved,
-        np.minimum(waiting, microbatches) * deferred,
+        np.minimum(in_flight, microbatches) * saved, np.minimum(waiting, microbatches) * deferred
     )
     return kept

@@ -67,10 +67,7 @@ def _layout_edits(tables: Mapping[str, Any], best: Plan) -> dict[str, Any]:
         is_default = edits[key] == _DEFAULTS[key] or key == KEYS["data"]
         if is_default and _at(tables, key) is None and key != KEYS["micro"]:
             with suppress(PlanError):  # a library's default may differ
-                if (
-                    Plan.from_mapping(tables, edits | {key: None}).model_dump()
-                    == complete
-                ):
+                if Plan.from_mapping(tables, edits | {key: None}).model_dump() == complete:
                     edits[key] = None
     edits = {key: value for key, value in edits.items() if value != _at(tables, key)}
     # Bounds on the old layout's prediction would fail `simulate check`.
@@ -102,9 +99,7 @@ def _set(document: MutableMapping[str, Any], key: str, value: Any) -> None:
         del table[name]
 
 
-def _rebase(
-    document: Any, tables: Mapping[str, Any], source: Path, target: Path
-) -> None:
+def _rebase(document: Any, tables: Mapping[str, Any], source: Path, target: Path) -> None:
     """Make the document's relative paths start from `target` instead of `source`."""
     if source.resolve() == target.resolve():
         return

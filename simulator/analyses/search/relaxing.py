@@ -8,12 +8,7 @@ from dataclasses import replace
 
 from rehearsal.simulator.analyses.search.evaluation import Evaluator, step_time
 from rehearsal.simulator.analyses.search.layout import KEYS
-from rehearsal.simulator.analyses.search.optimizer import (
-    MAX_WORK,
-    Limit,
-    Optimizer,
-    Outcome,
-)
+from rehearsal.simulator.analyses.search.optimizer import MAX_WORK, Limit, Optimizer, Outcome
 from rehearsal.simulator.analyses.search.request import Request
 from rehearsal.simulator.analyses.search.wording import gpus
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES
@@ -24,9 +19,7 @@ _DOUBLINGS = 5
 _WORK = MAX_WORK / 50  # for each change
 
 
-def relaxations(
-    request: Request, predictions: Predictions, deadline: Seconds
-) -> Iterator[str]:
+def relaxations(request: Request, predictions: Predictions, deadline: Seconds) -> Iterator[str]:
     """One sentence for each change that helps."""
 
     def found(relaxed: Request, change: str) -> list[str]:
@@ -44,16 +37,12 @@ def relaxations(
     if request.library:
         yield from found(replace(request, library=None), "--any-library")
     for name in sorted(request.kept):
-        yield from found(
-            replace(request, kept=request.kept - {name}), f"any {KEYS[name]}"
-        )
+        yield from found(replace(request, kept=request.kept - {name}), f"any {KEYS[name]}")
     for doubling in range(1, _DOUBLINGS + 1):
         nodes = max(request.nodes) * 2**doubling
         count = nodes * request.plan.cluster.devices_per_node
         if count > MAX_DEVICES:
             return
-        if lines := found(
-            replace(request, nodes=(nodes,)), f"{nodes} nodes ({gpus(count)})"
-        ):
+        if lines := found(replace(request, nodes=(nodes,)), f"{nodes} nodes ({gpus(count)})"):
             yield from lines
             return

@@ -119,9 +119,7 @@ def _node_faults(nodes: Sequence[int] | None, keep: Sequence[str]) -> Iterator[F
         problem = f"must be positive node counts, got {list(nodes)}"
         yield Fault("nodes", problem, "write 4,8,16")
     if KEYS["nodes"] in keep:
-        yield Fault(
-            "nodes", "cannot be both searched and kept", "remove one of the two"
-        )
+        yield Fault("nodes", "cannot be both searched and kept", "remove one of the two")
 
 
 def _keep_faults(keep: Sequence[str]) -> Iterator[Fault]:

@@ -25,12 +25,7 @@ from rehearsal.simulator.analyses.search.findings import Search
 from rehearsal.simulator.analyses.search.first_change import first_change
 from rehearsal.simulator.analyses.search.job import Job
 from rehearsal.simulator.analyses.search.layout import KEYS, Layout, layout_of
-from rehearsal.simulator.analyses.search.optimizer import (
-    MAX_WORK,
-    Limit,
-    Optimizer,
-    Outcome,
-)
+from rehearsal.simulator.analyses.search.optimizer import MAX_WORK, Limit, Optimizer, Outcome
 from rehearsal.simulator.analyses.search.relaxing import relaxations
 from rehearsal.simulator.analyses.search.request import Objective, Request, make_request
 from rehearsal.simulator.analyses.search.whole_run import is_within, nearest
@@ -142,9 +137,7 @@ def search(  # noqa: PLR0913 - a job and its options
         first_change=gain,
         is_interrupted=is_interrupted,
         is_complete=is_complete,
-        nearest=nearest(too_costly, request.limits)
-        if too_costly and not ranked
-        else "",
+        nearest=nearest(too_costly, request.limits) if too_costly and not ranked else "",
     )
 
 
@@ -164,11 +157,7 @@ def _own(request: Request, problem: str, predictions: Predictions) -> Point:
     if problem:
         settings = dict.fromkeys(KEYS.values()) | {KEYS["nodes"]: plan.cluster.nodes}
         return Point(
-            settings=settings,
-            devices=devices,
-            plan=None,
-            status="invalid",
-            reason=problem,
+            settings=settings, devices=devices, plan=None, status="invalid", reason=problem
         )
     asked = Question(plan, layout_of(plan).settings, {}, "event", devices)
     ((_, own),) = predictions.each([asked])
@@ -195,9 +184,7 @@ def _optimize(
                 outcome.pruned["node counts not searched"] += left
                 outcome.is_complete = False
                 return
-            limit = Limit(
-                now + (deadline - now) / left, inf if request.budget else MAX_WORK
-            )
+            limit = Limit(now + (deadline - now) / left, inf if request.budget else MAX_WORK)
             with collector_paused():
                 evaluator = Evaluator(request, predictions)
                 Optimizer(request, nodes, evaluator, outcome).run(limit, show)

@@ -11,10 +11,7 @@ from functools import cached_property
 
 from rehearsal.simulator.analyses.search.layer_costs import Cost, LayerCosts
 from rehearsal.simulator.analyses.search.layout import Layout
-from rehearsal.simulator.analyses.search.pipeline_estimate import (
-    PipelineEstimate,
-    RankLoad,
-)
+from rehearsal.simulator.analyses.search.pipeline_estimate import PipelineEstimate, RankLoad
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.compression import Gradients, sent_bytes
 from rehearsal.simulator.lowering.replicas.sharding.holding import divided_states
@@ -44,9 +41,7 @@ class ShardingEstimate:
         pricer: returns the pricer of that mesh.
     """
 
-    def __init__(
-        self, plan: Plan, costs: LayerCosts, pricer: Callable[[], Pricer]
-    ) -> None:
+    def __init__(self, plan: Plan, costs: LayerCosts, pricer: Callable[[], Pricer]) -> None:
         self._plan, self._pricer = plan, pricer
         self._rule = rule = sharding_of(plan)
         self._zero = rule.stage if rule else 0
@@ -64,9 +59,7 @@ class ShardingEstimate:
             self._states = (whole + has_buckets * bucket_bytes(plan), whole)
         self._updating = step_bytes(plan)
         blocks = costs.sums[costs.last] - costs.sums[costs.first]
-        self._block = max(
-            float(blocks[Cost.PARAMETERS]) / max(costs.num_blocks, 1), 1.0
-        )
+        self._block = max(float(blocks[Cost.PARAMETERS]) / max(costs.num_blocks, 1), 1.0)
         total = max(float(costs.total[Cost.PARAMETERS]), 1.0)
         self._expert_share = float(costs.total[Cost.EXPERTS]) / total
         # Parameters of one collective.
@@ -94,9 +87,7 @@ class ShardingEstimate:
         if self._plan.training.offload_parameters:
             return 0.0
         dense, experts = self._shards if self._zero == 3 else (1, 1)
-        return (
-            rank.frozen - rank.frozen_experts
-        ) / dense + rank.frozen_experts / experts
+        return (rank.frozen - rank.frozen_experts) / dense + rank.frozen_experts / experts
 
     def memory(self, layout: Layout, passes: PipelineEstimate) -> Bytes:
         """Tensors on the fullest GPU at their peak [B]."""
@@ -163,24 +154,14 @@ class ShardingEstimate:
             hiding = layout.pipeline * (forward + backward) * overlaps
             time += (rounds - 1) * self._exposed(reduce, size, hiding, has_tail=False)
         # Rank 0 ends its backward passes last; other ranks reduce in the bubble.
-        size, (reduce, across, _) = (
-            passes.ranks[0].parameters,
-            self._rates_on(passes.ranks[0]),
-        )
+        size, (reduce, across, _) = (passes.ranks[0].parameters, self._rates_on(passes.ranks[0]))
         reduce = max(reduce, across) if overlaps else reduce + across
         # With virtual stages, a chunk's gradients are final up to a round earlier.
         earlier = (chunks - 1) * min(layout.pipeline, count) * (backward + forward / 2)
-        return time + self._exposed(
-            reduce, size, (backward + earlier) / chunks * overlaps
-        )
+        return time + self._exposed(reduce, size, (backward + earlier) / chunks * overlaps)
 
     def _exposed(
-        self,
-        rate: Seconds,
-        parameters: Count,
-        compute: Seconds,
-        *,
-        has_tail: bool = True,
+        self, rate: Seconds, parameters: Count, compute: Seconds, *, has_tail: bool = True
     ) -> Seconds:
         """Time that collectives add to the compute that they overlap with [s].
 

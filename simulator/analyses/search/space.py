@@ -15,13 +15,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
 from rehearsal.simulator.analyses.search.choices import context_methods, module_sets
-from rehearsal.simulator.analyses.search.layout import (
-    KEYS,
-    Layout,
-    changes,
-    layout_of,
-    num_workers,
-)
+from rehearsal.simulator.analyses.search.layout import KEYS, Layout, changes, layout_of, num_workers
 from rehearsal.simulator.analyses.search.request import Request
 from rehearsal.simulator.planning.building import divided
 from rehearsal.simulator.planning.gradient_formats import settled_formats
@@ -91,9 +85,7 @@ class Space:
         self._workers = num_workers(plan, nodes)
         self.gpus = max(nodes * plan.cluster.devices_per_node // self._workers, 1)
         self.samples = max(plan.batch.global_ // self._workers, 1)
-        self._tables = plan.model_dump(
-            by_alias=True, exclude_unset=True, exclude_none=True
-        )
+        self._tables = plan.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
         self._sections = self._worker_sections()
         cluster = plan.cluster.with_derived(nodes=nodes)
         hosts = 1 if plan.host_level_key else domain_nodes(cluster)
@@ -172,9 +164,7 @@ class Space:
         contexts = {_at_most(values["context"], c) for c in (1, node)}
         degrees = {*product(tensors, contexts)}
         degrees.add((values["tensor"][-1], values["context"][0]))
-        for tensor in sorted(
-            tensors
-        ):  # the fewest and the most context ranks that work
+        for tensor in sorted(tensors):  # the fewest and the most context ranks that work
             usable = [
                 c
                 for c in values["context"]
@@ -291,9 +281,7 @@ class Space:
             if remainder or self.samples % (data * layer.micro):
                 continue
             total = data * self._workers
-            layout = Layout(
-                self._nodes, pipeline=pipeline, data=total, **layer._asdict()
-            )
+            layout = Layout(self._nodes, pipeline=pipeline, data=total, **layer._asdict())
             if (
                 pipeline > self._most_stages
                 or data * layer.context % layout.expert_ranks
@@ -341,10 +329,7 @@ class Space:
         own = self._own.overlap_passes
         if not can_pair(layout.schedule, layout.pipeline):
             return [None]
-        if (
-            "overlap_passes" in self._request.kept
-            or SCHEDULES[layout.schedule].is_paired
-        ):
+        if "overlap_passes" in self._request.kept or SCHEDULES[layout.schedule].is_paired:
             return [own]
         plain = None if own else own
         can_gain = (own or layout.expert > 1) and self.microbatches(layout) > 1
@@ -379,9 +364,7 @@ class Space:
         sizes = (s for s in divisors(replicas) if s % layout.expert_ranks == 0)
         return [s for s in sizes if s > 1] or [1]
 
-    def _with_groups(
-        self, layout: Layout, groups: list[int]
-    ) -> list[tuple[int, int | None]]:
+    def _with_groups(self, layout: Layout, groups: list[int]) -> list[tuple[int, int | None]]:
         """The supported pairs of a ZeRO stage and one of `groups`."""
         stages = self._open("zero", range(4) if max(groups) > 1 else [0])
         return [
@@ -390,9 +373,7 @@ class Space:
             for shard in self._open("shard", groups if zero else [None])
             if (shard is None) == (zero == 0)
             and (shard is None or shard in self._shard_groups(layout))
-            and self.supports(
-                layout._replace(zero=zero, shard=shard), ("zero", "shard")
-            )
+            and self.supports(layout._replace(zero=zero, shard=shard), ("zero", "shard"))
         ]
 
     def keeps_stages(self, layout: Layout) -> bool:
@@ -428,20 +409,15 @@ class Space:
                 groups = self._shard_groups(base)
                 is_full = was_sharded_fully or layout.shard not in groups
                 shard = layout.shard and (groups[-1] if is_full else layout.shard)
-                for each in self.schedules(
-                    base._replace(zero=layout.zero, shard=shard)
-                ):
+                for each in self.schedules(base._replace(zero=layout.zero, shard=shard)):
                     if (
                         (is_same and other == layer)
                         or each.pipeline == 1
-                        or (each.schedule, each.chunks)
-                        == (layout.schedule, layout.chunks)
+                        or (each.schedule, each.chunks) == (layout.schedule, layout.chunks)
                     ):
                         yield each
 
-    def _with_value(
-        self, layer: LayerLayout, name: str, value: Any
-    ) -> list[LayerLayout]:
+    def _with_value(self, layer: LayerLayout, name: str, value: Any) -> list[LayerLayout]:
         moved = layer._replace(**{name: value})
         if name == "tensor":
             return self._completed(moved)
@@ -497,9 +473,7 @@ class Space:
                 for name, value in changes(plan, layout).items()
                 if name.startswith("parallelism.")
             }
-            tables = {
-                name: self._sections[name] for name in ("model", "batch", "cluster")
-            }
+            tables = {name: self._sections[name] for name in ("model", "batch", "cluster")}
             tables["parallelism"] = self._tables.get("parallelism", {})
             mesh = read_sections(tables, overrides_from(given))["parallelism"]
             sections = with_library({**self._sections, "parallelism": mesh})

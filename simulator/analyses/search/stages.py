@@ -74,11 +74,7 @@ _contiguous = lru_cache(maxsize=4096)(balanced_sizes)
 
 @lru_cache(maxsize=4096)
 def _by_rank(
-    pipeline: tuple[str, int, int],
-    least: Sizes,
-    blocks: int,
-    before: float,
-    after: float,
+    pipeline: tuple[str, int, int], least: Sizes, blocks: int, before: float, after: float
 ) -> Sizes:
     """Give each block to the least loaded rank, and there to its shortest stage.
 

@@ -8,12 +8,7 @@ from typing import TYPE_CHECKING
 from rehearsal.simulator.analyses.search.advice import advice, incomplete, slower_by
 from rehearsal.simulator.analyses.search.layout import Layout
 from rehearsal.simulator.analyses.search.measured_kinds import is_unmeasured
-from rehearsal.simulator.analyses.search.wording import (
-    gpus,
-    schedule,
-    shard_group,
-    step,
-)
+from rehearsal.simulator.analyses.search.wording import gpus, schedule, shard_group, step
 from rehearsal.simulator.output.reporting.columns import aligned
 from rehearsal.simulator.output.reporting.html import html_page
 from rehearsal.simulator.planning.tables.value_types import ORDERS
@@ -41,9 +36,7 @@ _OBJECTIVES = {
 
 def text_report(search: Search) -> str:
     """Title, table and advice; an incomplete search says so first."""
-    heading = [
-        line for each in (*incomplete(search), title(search)) for line in _wrapped(each)
-    ]
+    heading = [line for each in (*incomplete(search), title(search)) for line in _wrapped(each)]
     table = fitted(_rows(search))
     lines = [line for each in advice(search) for line in _wrapped(each) or [""]]
     return "\n".join([*heading, "", *table, *[""] * bool(table), *lines])
@@ -53,9 +46,7 @@ def html_report(search: Search) -> str:
     """The same for a notebook, with all columns."""
     rows = _rows(search)
     table = [list(row) for row in (*rows[:1], *(row.values() for row in rows))]
-    return html_page(
-        " ".join([*incomplete(search), title(search)]), table, advice(search)
-    )
+    return html_page(" ".join([*incomplete(search), title(search)]), table, advice(search))
 
 
 def _wrapped(text: str) -> list[str]:
@@ -123,8 +114,6 @@ def _rows(search: Search) -> list[dict[str, str]]:
         if point.plan is None:
             continue
         name = "yours" if point is search.own else str(rank)
-        name += "*" * (len(front) > 1 and id(point) in front) + "?" * is_unmeasured(
-            point
-        )
+        name += "*" * (len(front) > 1 and id(point) in front) + "?" * is_unmeasured(point)
         rows.append({"": name, **choices(point), "note": slower_by(search, point)})
     return rows

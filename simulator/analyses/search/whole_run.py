@@ -8,10 +8,7 @@ from typing import NamedTuple
 from rehearsal.simulator.errors import Fault, Infeasible
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.value_types import shown
-from rehearsal.simulator.prediction.budget.cost import (
-    RunCost,
-    run_cost,
-)
+from rehearsal.simulator.prediction.budget.cost import RunCost, run_cost
 from rehearsal.simulator.prediction.budget.hardware import power_of, price_of
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.topologies.units import (
@@ -82,9 +79,7 @@ def nearest(points: Sequence[Point], limits: Mapping[str, float]) -> str:
     return min(map(spent, points), key=excess).text()
 
 
-def limits_from(
-    within: Mapping[str, float | str],
-) -> tuple[dict[str, float], list[Fault]]:
+def limits_from(within: Mapping[str, float | str]) -> tuple[dict[str, float], list[Fault]]:
     """Limits in SI units and dollars, and the errors in them."""
     limits, faults = {}, []
     for name, given in within.items():

@@ -50,9 +50,7 @@ def description(layout: Layout) -> str:
         parts.append("rank order TP-PP-DP")
     if layout.zero:
         group = shard_group(layout)
-        parts.append(
-            f"ZeRO-{layout.zero}" + (f" in groups of {group}" if group else "")
-        )
+        parts.append(f"ZeRO-{layout.zero}" + (f" in groups of {group}" if group else ""))
     recomputed = " + ".join(layout.recompute_modules or [layout.recompute])
     parts += [f"micro-batch {layout.micro}", f"recompute {recomputed}"]
     return ", ".join(parts)

@@ -66,13 +66,10 @@ class TraceComparison:
         ]
         if not self.trace.is_median:
             legend.append(
-                "exposed: not overlapped with compute; total: exposed and overlapped"
-                " time"
+                "exposed: not overlapped with compute; total: exposed and overlapped time"
             )
         notes = [f"note: {note}" for note in self.notes]
-        return "\n".join(
-            [f"{head}\n", *aligned(lines, num_left=1), "", *notes, *legend]
-        )
+        return "\n".join([f"{head}\n", *aligned(lines, num_left=1), "", *notes, *legend])
 
     def to_json(self) -> dict[str, Any]:
         """Return the result as JSON-serializable data, in SI base units."""

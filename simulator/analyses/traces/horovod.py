@@ -21,10 +21,7 @@ _Event = Mapping[str, Any]
 
 def is_horovod(events: Iterable[_Event]) -> bool:
     """Whether events are those of a Horovod Timeline."""
-    return any(
-        str(event.get("name")).removeprefix("NEGOTIATE_") in _OPERATIONS
-        for event in events
-    )
+    return any(str(event.get("name")).removeprefix("NEGOTIATE_") in _OPERATIONS for event in events)
 
 
 def read_horovod(events: Sequence[_Event], num_steps: int | None) -> TracedStep:
@@ -56,8 +53,7 @@ def read_horovod(events: Sequence[_Event], num_steps: int | None) -> TracedStep:
         compute_s=None,
         exposed_s=None,
         under_way_s={
-            kind: Covered(e for own, e in messages if own == kind).within(begin, end)
-            / count
+            kind: Covered(e for own, e in messages if own == kind).within(begin, end) / count
             for kind in sorted({kind for kind, _ in messages})
         },
         idle_s=None,

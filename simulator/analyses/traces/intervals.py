@@ -44,9 +44,7 @@ class Covered:
         return self.before(end) - self.before(begin) if end > begin else 0.0
 
 
-def exposed(
-    messages: Iterable[tuple[str, Interval]], compute: Covered
-) -> Mapping[str, Seconds]:
+def exposed(messages: Iterable[tuple[str, Interval]], compute: Covered) -> Mapping[str, Seconds]:
     """Time of messages during which nothing is computed, by kind [s].
 
     An instant with several under way counts for the one that began first, as in

@@ -55,9 +55,7 @@ def read_kineto(
         and not _NO_COMPUTE.match(str(event.get("name")))
     ]
     if not compute:
-        raise ValueError(
-            "contains no kernel or operator events; was the profiler active?"
-        )
+        raise ValueError("contains no kernel or operator events; was the profiler active?")
     begin, end, count = _window(events, [*compute, *(m for _, m in messages)])
     count = num_steps or count
     inside = [(kind, _cut(each, begin, end)) for kind, each in messages]
@@ -98,26 +96,20 @@ def _is_message(event: _Event) -> bool:
     return "nccl" in str(event.get("name")).lower()
 
 
-def _messages(
-    events: Iterable[_Event], *, is_device: bool
-) -> Iterable[tuple[str, Interval]]:
+def _messages(events: Iterable[_Event], *, is_device: bool) -> Iterable[tuple[str, Interval]]:
     """Messages by kind: kernels of NCCL, or what a backend recorded."""
     for event in events:
         name = str(event.get("name"))
         if is_device:
             if _is_message(event):
                 arguments = event.get("args")
-                known = isinstance(arguments, Mapping) and arguments.get(
-                    "Collective name"
-                )
+                known = isinstance(arguments, Mapping) and arguments.get("Collective name")
                 yield kind_of(str(known or name)), microseconds(event)
         elif (found := _BACKEND.match(name)) and not _WAITING.search(name):
             yield kind_of(found[1]), microseconds(event)
 
 
-def _window(
-    events: Sequence[_Event], used: Sequence[Interval]
-) -> tuple[float, float, int]:
+def _window(events: Sequence[_Event], used: Sequence[Interval]) -> tuple[float, float, int]:
     """Where the steps begin and end, and how many there are."""
     marks = [event for event in events if _is_mark(event)]
     if not marks:
@@ -146,9 +138,7 @@ def _window(
     return max([begin + queued, *earlier]), max(end, last), count
 
 
-def _kernels_with_launches(
-    events: Sequence[_Event],
-) -> list[tuple[float | None, Interval]]:
+def _kernels_with_launches(events: Sequence[_Event]) -> list[tuple[float | None, Interval]]:
     """When each kernel or copy was launched, if that is recorded, and when it ran."""
 
     def correlation(event: _Event) -> int | None:

@@ -18,8 +18,7 @@ def read_megatron_log(text: str) -> TracedStep | None:
     The first iteration includes compilation and the setup of communicators.
     """
     times = [
-        float(value) * parse_quantity(f"1 {unit}", "s")
-        for unit, value in _ITERATION.findall(text)
+        float(value) * parse_quantity(f"1 {unit}", "s") for unit, value in _ITERATION.findall(text)
     ]
     if not times:
         return None

@@ -19,9 +19,7 @@ from rehearsal.simulator.errors import Fault, PlanError
 from rehearsal.topologies.units import Bytes, UnitError, parse_quantity
 
 _GZIP = b"\x1f\x8b"
-_REMEDY = (
-    "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
-)
+_REMEDY = "record a trace with torch.profiler's export_chrome_trace() or HOROVOD_TIMELINE"
 _LIMIT = "256 MiB"  # unpacked; parsed JSON takes several times its size in memory
 _LIMIT_VARIABLE = "REHEARSAL_MAX_TRACE_SIZE"
 _CHUNK = int(parse_quantity("1 MiB", "B"))
@@ -31,9 +29,7 @@ class _RefusedError(Exception):
     """A trace that cannot be used; the arguments are the problem and the remedy."""
 
 
-def read_trace(
-    path: str | os.PathLike[str], num_steps: int | None = None
-) -> TracedStep:
+def read_trace(path: str | os.PathLike[str], num_steps: int | None = None) -> TracedStep:
     """The step in a PyTorch profiler trace, a Horovod Timeline or a Megatron log.
 
     Args:
@@ -71,9 +67,7 @@ def _step(document: Any, num_steps: int | None) -> TracedStep:
     """
     whole = document if isinstance(document, dict) else {"traceEvents": document}
     found = whole.get("traceEvents")
-    events = (
-        [e for e in found if isinstance(e, dict)] if isinstance(found, list) else []
-    )
+    events = [e for e in found if isinstance(e, dict)] if isinstance(found, list) else []
     if not events:
         raise ValueError("it has no traceEvents")
     _check_times(events)
@@ -114,8 +108,7 @@ def _unpacked(path: Path) -> bytearray:
             content += chunk
             if len(content) > most:
                 remedy = (
-                    f"profile fewer steps, or raise the limit with {_LIMIT_VARIABLE}"
-                    " (e.g. '2 GiB')"
+                    f"profile fewer steps, or raise the limit with {_LIMIT_VARIABLE} (e.g. '2 GiB')"
                 )
                 raise _RefusedError(f"is larger than {limit} uncompressed", remedy)
     return content

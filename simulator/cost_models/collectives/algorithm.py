@@ -11,15 +11,8 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Literal
 
-from rehearsal.simulator.cost_models.collectives.options import (
-    DEFAULTS,
-    Options,
-    chosen,
-)
-from rehearsal.simulator.cost_models.formulas.collectives import (
-    CollectiveCost,
-    collective_time,
-)
+from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Options, chosen
+from rehearsal.simulator.cost_models.formulas.collectives import CollectiveCost, collective_time
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
 if TYPE_CHECKING:
@@ -68,9 +61,7 @@ class Algorithm:
     is_in_switch: bool = False
     is_only_asked: bool = False
 
-    def cost(
-        self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS
-    ) -> CollectiveCost:
+    def cost(self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS) -> CollectiveCost:
         """Rounds, bytes of the busiest ports, and bytes of all sends.
 
         Args:
@@ -100,9 +91,7 @@ class Algorithm:
         """
         return collective_time(self.cost(size, num_ranks, options), latency, bandwidth)
 
-    def steps(
-        self, num_ranks: Count, size: Bytes = 0.0, options: Options = DEFAULTS
-    ) -> Count:
+    def steps(self, num_ranks: Count, size: Bytes = 0.0, options: Options = DEFAULTS) -> Count:
         """Rounds, one after the other.
 
         Args:
@@ -112,9 +101,7 @@ class Algorithm:
         """
         return self.cost(size, num_ranks, options).steps
 
-    def wire_bytes(
-        self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS
-    ) -> Bytes:
+    def wire_bytes(self, size: Bytes, num_ranks: Count, options: Options = DEFAULTS) -> Bytes:
         """Bytes of all sends.
 
         Args:
@@ -124,9 +111,7 @@ class Algorithm:
         """
         return self.cost(size, num_ranks, options).wire_bytes
 
-    def sends(
-        self, num_ranks: int, size: Bytes, options: Options = DEFAULTS
-    ) -> list[Step]:
+    def sends(self, num_ranks: int, size: Bytes, options: Options = DEFAULTS) -> list[Step]:
         """Rounds together with the blocks that they carry.
 
         Args:
@@ -142,16 +127,13 @@ class Algorithm:
             raise ValueError(f"{self.pattern} by {self.name}: {fault}")
         module, _, function = self.source.partition(".")
         make = getattr(
-            import_module(f"rehearsal.simulator.cost_models.collectives.{module}"),
-            function,
+            import_module(f"rehearsal.simulator.cost_models.collectives.{module}"), function
         )
         choices = chosen(self.options, num_ranks, options)
         steps: list[Step] = make(num_ranks, size, **choices)
         return steps
 
-    def rounds(
-        self, num_ranks: int, size: Bytes, options: Options = DEFAULTS
-    ) -> list[Round]:
+    def rounds(self, num_ranks: int, size: Bytes, options: Options = DEFAULTS) -> list[Round]:
         """Sends and their sizes, round by round.
 
         Args:
@@ -188,6 +170,4 @@ class Algorithm:
             return num_ranks
         if "num_servers" not in self.options:
             return num_ranks + 1
-        return num_ranks + int(
-            chosen(["num_servers"], num_ranks, options)["num_servers"]
-        )
+        return num_ranks + int(chosen(["num_servers"], num_ranks, options)["num_servers"])

@@ -10,12 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import (
-    Integers,
-    Step,
-    ranges,
-    step,
-)
+from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
 
 
 def doubling_all_reduce(num_ranks: int, size: float) -> list[Step]:
@@ -46,10 +41,7 @@ def halving_doubling_all_reduce(num_ranks: int, size: float) -> list[Step]:
     """
     active, excess = _folded(num_ranks)
     members = active[_reversed_bits(len(active))]
-    steps = [
-        *_halving(members, size, adds=True),
-        *reversed(_halving(members, size, adds=False)),
-    ]
+    steps = [*_halving(members, size, adds=True), *reversed(_halving(members, size, adds=False))]
     return _with_excess(active, excess, size, steps, num_blocks=len(active))
 
 
@@ -105,9 +97,7 @@ def aggregated_reduce_scatter(num_ranks: int, size: float) -> list[Step]:
     """
     return [
         each._replace(
-            round=each.round._replace(
-                sender=each.round.receiver, receiver=each.round.sender
-            ),
+            round=each.round._replace(sender=each.round.receiver, receiver=each.round.sender),
             adds=~each.adds,
         )
         for each in reversed(bruck_all_gather(num_ranks, size))

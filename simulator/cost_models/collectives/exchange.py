@@ -9,12 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import (
-    Integers,
-    Step,
-    ranges,
-    step,
-)
+from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
 
 
 def partners(place: Integers, length: int) -> list[Integers]:
@@ -92,9 +87,7 @@ def bruck_all_to_all(num_ranks: int, size: float) -> list[Step]:
     return steps
 
 
-def _bruck_blocks(
-    _repetition: int, *, going: Integers, bit: int, num_ranks: int
-) -> Integers:
+def _bruck_blocks(_repetition: int, *, going: Integers, bit: int, num_ranks: int) -> Integers:
     came = going % (1 << bit)
     source = (np.arange(num_ranks)[:, None] - came) % num_ranks
     return source * num_ranks + (source + going) % num_ranks

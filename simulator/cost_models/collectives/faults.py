@@ -50,9 +50,7 @@ def torus(num_ranks: int, options: Options) -> str:
         num_ranks: n [1].
         options: with the columns.
     """
-    return _divides(
-        chosen(["columns"], num_ranks, options)["columns"], num_ranks, "columns"
-    )
+    return _divides(chosen(["columns"], num_ranks, options)["columns"], num_ranks, "columns")
 
 
 def rings(num_ranks: int, options: Options) -> str:

@@ -26,12 +26,7 @@ def all_reduce(num_ranks: int, size: float, *, per_node: int) -> list[Step]:
     shard = np.arange(0, num_ranks, len(nodes))
     inside = partial(ring_pass, nodes, size, num_blocks=num_ranks, width=len(nodes))
     across = partial(ring_pass, nodes.T, size, num_blocks=num_ranks, base=shard)
-    return [
-        *inside(adds=True),
-        *across(adds=True),
-        *across(adds=False),
-        *inside(adds=False),
-    ]
+    return [*inside(adds=True), *across(adds=True), *across(adds=False), *inside(adds=False)]
 
 
 def torus_all_reduce(num_ranks: int, size: float, *, columns: int) -> list[Step]:

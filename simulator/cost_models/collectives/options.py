@@ -52,9 +52,7 @@ def chosen(names: Iterable[str], num_ranks: Count, options: Options) -> dict[str
         options: to look them up in.
     """
     return {
-        name: _DERIVED[name](num_ranks, options)
-        if name in _DERIVED
-        else getattr(options, name)
+        name: _DERIVED[name](num_ranks, options) if name in _DERIVED else getattr(options, name)
         for name in names
     }
 

@@ -22,9 +22,7 @@ from rehearsal.simulator.cost_models.formulas.all_reduces import two_tree_pieces
 from rehearsal.simulator.cost_models.formulas.collectives import num_pieces
 
 
-def chain_broadcast(
-    num_ranks: int, size: float, *, root: int, grain: float
-) -> list[Step]:
+def chain_broadcast(num_ranks: int, size: float, *, root: int, grain: float) -> list[Step]:
     """Sends of a broadcast from rank to rank, in pieces.
 
     Args:

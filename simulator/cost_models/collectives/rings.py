@@ -36,11 +36,7 @@ def bidirectional_all_reduce(num_ranks: int, size: float) -> list[Step]:
 
 
 def multi_ring_all_reduce(
-    num_ranks: int,
-    size: float,
-    *,
-    num_rings: int,
-    orders: tuple[tuple[int, ...], ...],
+    num_ranks: int, size: float, *, num_rings: int, orders: tuple[tuple[int, ...], ...]
 ) -> list[Step]:
     """Sends of several rings at once, an equal part of the buffer in each.
 

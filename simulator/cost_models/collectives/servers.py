@@ -8,17 +8,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from rehearsal.simulator.cost_models.collectives.rounds import (
-    Integers,
-    Step,
-    ranges,
-    step,
-)
+from rehearsal.simulator.cost_models.collectives.rounds import Integers, Step, ranges, step
 
 
-def push(
-    num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
-) -> list[Step]:
+def push(num_ranks: int, size: float, *, num_servers: int, is_colocated: bool) -> list[Step]:
     """Sends of a push: all workers to all servers at once, which add.
 
     Args:
@@ -34,9 +27,7 @@ def push(
     return [made] if len(worker) else []
 
 
-def pull(
-    num_ranks: int, size: float, *, num_servers: int, is_colocated: bool
-) -> list[Step]:
+def pull(num_ranks: int, size: float, *, num_servers: int, is_colocated: bool) -> list[Step]:
     """Sends of a pull: all servers to all workers at once.
 
     Args:

@@ -48,11 +48,7 @@ def _reductions() -> list[Algorithm]:
     row = partial(_row, "all-reduce")
     return [
         row("ring", all_reduces.ring_all_reduce, "rings.all_reduce"),
-        row(
-            "bidirectional-ring",
-            all_reduces.ring_all_reduce,
-            "rings.bidirectional_all_reduce",
-        ),
+        row("bidirectional-ring", all_reduces.ring_all_reduce, "rings.bidirectional_all_reduce"),
         row(
             "multi-ring",
             all_reduces.ring_all_reduce,
@@ -68,11 +64,7 @@ def _reductions() -> list[Algorithm]:
             "grain",
             priced=("grain",),
         ),
-        row(
-            "recursive-doubling",
-            all_reduces.doubling_all_reduce,
-            "doubling.doubling_all_reduce",
-        ),
+        row("recursive-doubling", all_reduces.doubling_all_reduce, "doubling.doubling_all_reduce"),
         row(
             "halving-doubling",
             all_reduces.halving_doubling_all_reduce,
@@ -158,13 +150,7 @@ def _rooted() -> list[Algorithm]:
     chain = partial(row, priced=("grain",))
     return [
         row("broadcast", "binomial", gathers.binomial_tree, "trees.broadcast", "root"),
-        chain(
-            "broadcast",
-            "chain",
-            gathers.chain,
-            "pipelines.chain_broadcast",
-            *("root", "grain"),
-        ),
+        chain("broadcast", "chain", gathers.chain, "pipelines.chain_broadcast", *("root", "grain")),
         row(
             "broadcast",
             "scatter-all-gather",
@@ -173,13 +159,7 @@ def _rooted() -> list[Algorithm]:
             "root",
         ),
         row("reduce", "binomial", gathers.binomial_tree, "trees.reduce", "root"),
-        chain(
-            "reduce",
-            "chain",
-            gathers.chain,
-            "pipelines.chain_reduce",
-            *("root", "grain"),
-        ),
+        chain("reduce", "chain", gathers.chain, "pipelines.chain_reduce", *("root", "grain")),
         row("gather", "direct", gathers.direct_gather, "trees.direct_gather", "root"),
         row("gather", "binomial", gathers.binomial_gather, "trees.gather", "root"),
         row("scatter", "direct", gathers.direct_gather, "trees.direct_scatter", "root"),
@@ -210,12 +190,7 @@ def _exchanges() -> list[Algorithm]:
             priced=("mean_sends", "most_sends"),
             fault=faults.pairs,
         ),
-        _row(
-            "barrier",
-            "dissemination",
-            exchanges.dissemination_barrier,
-            "exchange.barrier",
-        ),
+        _row("barrier", "dissemination", exchanges.dissemination_barrier, "exchange.barrier"),
     ]
 
 
@@ -234,11 +209,5 @@ def _servers() -> list[Algorithm]:
 
 TABLE: dict[tuple[Pattern, str], Algorithm] = {
     (algorithm.pattern, algorithm.name): algorithm
-    for algorithm in (
-        *_reductions(),
-        *_passes(),
-        *_rooted(),
-        *_exchanges(),
-        *_servers(),
-    )
+    for algorithm in (*_reductions(), *_passes(), *_rooted(), *_exchanges(), *_servers())
 }

@@ -97,9 +97,7 @@ def gather(num_ranks: int, size: float, *, root: int) -> list[Step]:
     ]
 
 
-def scatter_all_gather_broadcast(
-    num_ranks: int, size: float, *, root: int
-) -> list[Step]:
+def scatter_all_gather_broadcast(num_ranks: int, size: float, *, root: int) -> list[Step]:
     """Sends of van de Geijn's broadcast: scatter, then a ring all-gather.
 
     Args:
@@ -172,9 +170,7 @@ def _subtrees(  # noqa: PLR0913 - an edge, and what goes along it
     """The blocks of all ranks below `far`, along the edge."""
     ends = (near + root) % num_ranks, (far + root) % num_ranks
     sender, receiver = reversed(ends) if is_up else ends
-    blocks = partial(
-        _subtree_blocks, far=far, distance=distance, num_ranks=num_ranks, root=root
-    )
+    blocks = partial(_subtree_blocks, far=far, distance=distance, num_ranks=num_ranks, root=root)
     below = np.minimum(distance, num_ranks - far)
     sent = size * below / num_ranks
     return step(sender, receiver, sent, blocks, num_blocks=num_ranks, adds=False)

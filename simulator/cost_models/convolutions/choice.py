@@ -34,11 +34,7 @@ from functools import lru_cache
 from math import inf
 
 from rehearsal.models.work import Filtering, Work
-from rehearsal.simulator.cost_models.convolutions.products import (
-    direct,
-    explicit,
-    implicit,
-)
+from rehearsal.simulator.cost_models.convolutions.products import direct, explicit, implicit
 from rehearsal.simulator.cost_models.convolutions.rates import Rates, Way
 from rehearsal.simulator.cost_models.convolutions.transforms import (
     FOURIER_TILES,
@@ -46,11 +42,7 @@ from rehearsal.simulator.cost_models.convolutions.transforms import (
     fused_winograd,
     winograd,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    is_number,
-    minimum,
-    where,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import is_number, minimum, where
 from rehearsal.topologies.units import Bytes, Seconds, parse_quantity
 
 _Ways = Callable[[Work, Filtering, Rates], Iterator[Way]]
@@ -95,10 +87,7 @@ def fastest(work: Work, rates: Rates, offered: Sequence[str] = ()) -> Way:
 @lru_cache(maxsize=4096)
 def _fastest(work: Work, rates: Rates, offered: tuple[str, ...]) -> Way:
     """What `fastest` finds: a plan asks for time and workspace, a sweep again."""
-    return min(
-        _ways(work, rates, offered),
-        key=lambda way: (way.workspace > _LARGEST, way.time),
-    )
+    return min(_ways(work, rates, offered), key=lambda way: (way.workspace > _LARGEST, way.time))
 
 
 def fastest_time(work: Work, rates: Rates, offered: Sequence[str] = ()) -> Seconds:

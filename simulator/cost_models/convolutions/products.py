@@ -8,20 +8,10 @@ from rehearsal.models.work import Filtering, Work
 from rehearsal.simulator.cost_models.convolutions.early_tensor_cores import early_time
 from rehearsal.simulator.cost_models.convolutions.rates import Rates, Way, pixels, taps
 from rehearsal.simulator.cost_models.convolutions.vector_units import vector_time
-from rehearsal.simulator.cost_models.formulas.compute import (
-    matrix_time,
-    memory_time,
-    tiled_time,
-)
-from rehearsal.simulator.cost_models.formulas.convolution import (
-    column_bytes,
-    direct_time,
-)
+from rehearsal.simulator.cost_models.formulas.compute import matrix_time, memory_time, tiled_time
+from rehearsal.simulator.cost_models.formulas.convolution import column_bytes, direct_time
 from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
-from rehearsal.topologies.units import (
-    Bytes,
-    Seconds,
-)
+from rehearsal.topologies.units import Bytes, Seconds
 
 NARROW_TILE = (128, 32, 0.6)
 """A tile of convolutions for few channels: rows, columns, relative efficiency.
@@ -114,8 +104,6 @@ def explicit(work: Work, shape: Filtering, rates: Rates) -> Iterator[Way]:
 
 def direct(work: Work, _: Filtering, rates: Rates) -> Iterator[Way]:
     """Sum tap by tap."""
-    time = direct_time(
-        work.flop, work.size, rate=rates.vector, bandwidth=rates.bandwidth
-    )
+    time = direct_time(work.flop, work.size, rate=rates.vector, bandwidth=rates.bandwidth)
     time += rates.kernel_time
     yield Way("direct", "", time, work.flop, work.size, 0.0)

@@ -16,11 +16,7 @@ from typing import NamedTuple
 from rehearsal.models.work import Filtering, Work
 from rehearsal.simulator.cost_models.convolutions.rates import Rates, Way, pixels, taps
 from rehearsal.simulator.cost_models.convolutions.vector_units import whole_time
-from rehearsal.simulator.cost_models.formulas.compute import (
-    matrix_time,
-    memory_time,
-    tiled_time,
-)
+from rehearsal.simulator.cost_models.formulas.compute import matrix_time, memory_time, tiled_time
 from rehearsal.simulator.cost_models.formulas.convolution import (
     COMPLEX,
     covering_tiles,
@@ -151,9 +147,7 @@ def fourier(work: Work, shape: Filtering, rates: Rates) -> Iterator[Way]:
         )
 
 
-def _transformed(
-    work: Work, shape: Filtering, rates: Rates, *, transform: Transform
-) -> Way:
+def _transformed(work: Work, shape: Filtering, rates: Rates, *, transform: Transform) -> Way:
     """Transforms of both operands, products at every point, and the inverse."""
     twice = 2 if transform.is_complex else 1
     ratio = transformed_ratio(

@@ -4,17 +4,8 @@ from __future__ import annotations
 
 from rehearsal.models.work import Filtering, Work
 from rehearsal.simulator.cost_models.convolutions.rates import Rates, taps
-from rehearsal.simulator.cost_models.formulas.compute import (
-    matrix_time,
-    memory_time,
-    tiled_time,
-)
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    ceil,
-    maximum,
-    minimum,
-    where,
-)
+from rehearsal.simulator.cost_models.formulas.compute import matrix_time, memory_time, tiled_time
+from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum, minimum, where
 from rehearsal.topologies.units import Bytes, Count, Ratio, Seconds
 
 _ROWS: Count = 128
@@ -69,16 +60,12 @@ def _of_inputs(work: Work, shape: Filtering, rates: Rates) -> Seconds:
     single = whole_time(work.rows, work.columns, work.inner, work.batch, rates)
     if taps(shape) == 1:
         return single
-    single += memory_time(
-        shape.element * work.batch * work.rows * work.columns, rates.gathering
-    )
+    single += memory_time(shape.element * work.batch * work.rows * work.columns, rates.gathering)
     columns, inner = work.columns / taps(shape), work.inner * taps(shape)
     return minimum(single, whole_time(work.rows, columns, inner, work.batch, rates))
 
 
-def whole_time(
-    rows: Count, columns: Count, inner: Count, batch: Count, rates: Rates
-) -> Seconds:
+def whole_time(rows: Count, columns: Count, inner: Count, batch: Count, rates: Rates) -> Seconds:
     """Time of a product in tiles whose inner dimension is not cut."""
     wide, half, narrow = (
         tiled_time(
@@ -100,9 +87,7 @@ def whole_time(
     (widest, _), (halved, _), (narrowest, _) = _WIDTHS
     fitting = where(columns > halved, wide, where(columns > narrowest, half, narrow))
     smaller = where(columns > halved, half, narrow)
-    width = where(
-        columns > halved, widest, where(columns > narrowest, halved, narrowest)
-    )
+    width = where(columns > halved, widest, where(columns > narrowest, halved, narrowest))
     tiles = batch * ceil(rows / _ROWS) * ceil(columns / width)
     is_few = tiles < _FEW * rates.num_units
     return where(is_few, minimum(fitting, smaller), fitting)

@@ -13,12 +13,7 @@ from rehearsal.simulator.cost_models.formulas.collectives import (
     num_doublings,
     num_pieces,
 )
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    floor,
-    log2,
-    minimum,
-    where,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import floor, log2, minimum, where
 from rehearsal.topologies.units import Bytes, Count
 
 
@@ -39,14 +34,10 @@ def ring_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     1400.0
     """
     steps = 2 * (num_ranks - 1)
-    return CollectiveCost(
-        steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size
-    )
+    return CollectiveCost(steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size)
 
 
-def two_level_all_reduce(
-    size: Bytes, num_ranks: Count, per_node: Count
-) -> CollectiveCost:
+def two_level_all_reduce(size: Bytes, num_ranks: Count, per_node: Count) -> CollectiveCost:
     """Cost of an all-reduce by rings inside nodes and across them.
 
     steps = 2 (g - 1) + 2 (n / g - 1), port = 2 (n - 1) / n · S, wire = 2 (n - 1) S
@@ -193,9 +184,7 @@ class LevelsCost:
     outer_bytes: Bytes
 
 
-def chain_and_trees(
-    size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes
-) -> LevelsCost:
+def chain_and_trees(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
     """Cost of an all-reduce along a chain in each node and two trees between them.
 
     steps = 2 (g - 1), port = 2 S [g > 1], and two trees over m nodes for S
@@ -222,9 +211,7 @@ def chain_and_trees(
     )
 
 
-def rings_over_rings(
-    size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes
-) -> LevelsCost:
+def rings_over_rings(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
     """Cost of an all-reduce by a ring in each node, and one for each part between them.
 
     steps = 2 (g - 1) and 2 (m - 1), bytes = 2 (g - 1) / g · S and 2 (m - 1) / m · S
@@ -251,9 +238,7 @@ def rings_over_rings(
     )
 
 
-def switches_and_trees(
-    size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes
-) -> LevelsCost:
+def switches_and_trees(size: Bytes, per_node: Count, num_nodes: Count, grain: Bytes) -> LevelsCost:
     """Cost of an all-reduce by a switch that adds in each node, and two trees.
 
     steps = 2 [g > 1], added = S [g > 1], and two trees over m nodes for S
@@ -325,9 +310,7 @@ def doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
     rounds = floor(log2(num_ranks))
     steps = rounds + 2 * minimum(excess, 1)
     return CollectiveCost(
-        steps=steps,
-        port_bytes=steps * size,
-        wire_bytes=(power * rounds + 2 * excess) * size,
+        steps=steps, port_bytes=steps * size, wire_bytes=(power * rounds + 2 * excess) * size
     )
 
 
@@ -358,9 +341,7 @@ def halving_doubling_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost
     )
 
 
-def in_network_all_reduce(
-    size: Bytes, num_ranks: Count, grain: Bytes
-) -> CollectiveCost:
+def in_network_all_reduce(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
     """Cost of an all-reduce in the switch, which adds what comes up.
 
     steps = k + 1, port = (k + 1) / k · S, wire = 2 n S
@@ -383,9 +364,7 @@ def in_network_all_reduce(
     others = minimum(num_ranks - 1, 1)  # nothing is sent by one rank alone
     steps = (pieces + 1) * others
     return CollectiveCost(
-        steps=steps,
-        port_bytes=steps * size / pieces,
-        wire_bytes=2 * num_ranks * size * others,
+        steps=steps, port_bytes=steps * size / pieces, wire_bytes=2 * num_ranks * size * others
     )
 
 

@@ -41,9 +41,7 @@ class CollectiveCost:
     wire_bytes: Bytes
 
 
-def collective_time(
-    cost: CollectiveCost, latency: Seconds, bandwidth: BytesPerSecond
-) -> Seconds:
+def collective_time(cost: CollectiveCost, latency: Seconds, bandwidth: BytesPerSecond) -> Seconds:
     """Time of a collective on an idle crossbar.
 
     T = steps · α + port bytes / bandwidth

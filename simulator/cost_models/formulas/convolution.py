@@ -13,14 +13,7 @@ Limits: FLOP are those of the products; transforms cost the bytes that they move
 from __future__ import annotations
 
 from rehearsal.simulator.cost_models.formulas.elementwise import ceil, maximum
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Flop,
-    FlopPerSecond,
-    Ratio,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Flop, FlopPerSecond, Ratio
 from rehearsal.topologies.units import Seconds as Time
 
 COMPLEX: Bytes = 8.0
@@ -112,11 +105,7 @@ def transformed_ratio(
 
 
 def transformed_bytes(
-    points: Count,
-    places: Count,
-    channels_in: Count,
-    channels_out: Count,
-    element: Bytes,
+    points: Count, places: Count, channels_in: Count, channels_out: Count, element: Bytes
 ) -> Bytes:
     """Size of inputs, outputs and filters of a group in transformed form.
 
@@ -162,9 +151,7 @@ def column_bytes(pixels: Count, channels: Count, taps: Count, element: Bytes) ->
     return pixels * channels * taps * element
 
 
-def direct_time(
-    flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond
-) -> Time:
+def direct_time(flop: Flop, size: Bytes, *, rate: FlopPerSecond, bandwidth: BytesPerSecond) -> Time:
     """Time of a convolution that sums tap by tap, without a product.
 
     T = max(FLOP / rate, S / bandwidth)

@@ -63,9 +63,7 @@ def is_any_above_one(value: float) -> bool:
     return value > 1 if is_number(value) else _arrays("max", value) > 1
 
 
-def side_by_side(
-    ways: Sequence[tuple[float, ...]], *given: float
-) -> Sequence[tuple[float, ...]]:
+def side_by_side(ways: Sequence[tuple[float, ...]], *given: float) -> Sequence[tuple[float, ...]]:
     """Ways to do something, to be gone through; of many plans, all of them at once.
 
     Args:

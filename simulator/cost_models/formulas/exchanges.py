@@ -33,9 +33,7 @@ def pairwise_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
     700.0
     """
     steps = num_ranks - 1
-    return CollectiveCost(
-        steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size
-    )
+    return CollectiveCost(steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size)
 
 
 def direct_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
@@ -83,9 +81,7 @@ def bruck_all_to_all(size: Bytes, num_ranks: Count) -> CollectiveCost:
     )
 
 
-def two_level_all_to_all(
-    size: Bytes, num_ranks: Count, per_node: Count
-) -> CollectiveCost:
+def two_level_all_to_all(size: Bytes, num_ranks: Count, per_node: Count) -> CollectiveCost:
     """Cost of a hierarchical all-to-all, pairwise at both levels.
 
     steps = (g - 1) + (n / g - 1), port = ((g - 1) / g + (n / g - 1) g / n) S
@@ -136,9 +132,7 @@ def server_exchange(
     workers = where(is_colocated, num_ranks - 1, num_ranks)  # that send to a server
     most = workers / num_servers
     port = where(is_colocated, most, maximum(1, most)) * size
-    return CollectiveCost(
-        steps=minimum(workers, 1), port_bytes=port, wire_bytes=workers * size
-    )
+    return CollectiveCost(steps=minimum(workers, 1), port_bytes=port, wire_bytes=workers * size)
 
 
 def server_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
@@ -181,9 +175,7 @@ def sharded_all_reduce(size: Bytes, num_ranks: Count) -> CollectiveCost:
 
 def _twice(cost: CollectiveCost) -> CollectiveCost:
     return CollectiveCost(
-        steps=2 * cost.steps,
-        port_bytes=2 * cost.port_bytes,
-        wire_bytes=2 * cost.wire_bytes,
+        steps=2 * cost.steps, port_bytes=2 * cost.port_bytes, wire_bytes=2 * cost.wire_bytes
     )
 
 
@@ -231,6 +223,4 @@ def dissemination_barrier(size: Bytes, num_ranks: Count) -> CollectiveCost:
     3
     """
     nothing = 0 * size
-    return CollectiveCost(
-        steps=num_doublings(num_ranks), port_bytes=nothing, wire_bytes=nothing
-    )
+    return CollectiveCost(steps=num_doublings(num_ranks), port_bytes=nothing, wire_bytes=nothing)

@@ -34,9 +34,7 @@ def ring_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
     700.0
     """
     steps = num_ranks - 1
-    return CollectiveCost(
-        steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size
-    )
+    return CollectiveCost(steps=steps, port_bytes=steps * size / num_ranks, wire_bytes=steps * size)
 
 
 def doubling_pass(size: Bytes, num_ranks: Count) -> CollectiveCost:
@@ -102,9 +100,7 @@ def binomial_tree(size: Bytes, num_ranks: Count) -> CollectiveCost:
     3.0
     """
     steps = num_doublings(num_ranks)
-    return CollectiveCost(
-        steps=steps, port_bytes=steps * size, wire_bytes=(num_ranks - 1) * size
-    )
+    return CollectiveCost(steps=steps, port_bytes=steps * size, wire_bytes=(num_ranks - 1) * size)
 
 
 def chain(size: Bytes, num_ranks: Count, grain: Bytes) -> CollectiveCost:
@@ -155,9 +151,7 @@ def chain_over_nodes(
     others = minimum(num_ranks - 1, 1)
     waiting = (num_nodes - 1) * minimum(piece, size)
     return CollectiveCost(
-        steps=num_ranks - 1,
-        port_bytes=others * (size + waiting),
-        wire_bytes=(num_ranks - 1) * size,
+        steps=num_ranks - 1, port_bytes=others * (size + waiting), wire_bytes=(num_ranks - 1) * size
     )
 
 
@@ -208,9 +202,7 @@ def binomial_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     block = size / num_ranks
     wire = num_hops(num_ranks) * block
     return CollectiveCost(
-        steps=num_doublings(num_ranks),
-        port_bytes=(num_ranks - 1) * block,
-        wire_bytes=wire,
+        steps=num_doublings(num_ranks), port_bytes=(num_ranks - 1) * block, wire_bytes=wire
     )
 
 
@@ -231,6 +223,4 @@ def direct_gather(size: Bytes, num_ranks: Count) -> CollectiveCost:
     700.0
     """
     wire = (num_ranks - 1) * size / num_ranks
-    return CollectiveCost(
-        steps=minimum(num_ranks - 1, 1), port_bytes=wire, wire_bytes=wire
-    )
+    return CollectiveCost(steps=minimum(num_ranks - 1, 1), port_bytes=wire, wire_bytes=wire)

@@ -34,12 +34,7 @@ def transfer_time(size: Bytes, latency: Seconds, bandwidth: BytesPerSecond) -> S
 
 
 def exchange_time(
-    device: Bytes,
-    node: Bytes,
-    latency: Seconds,
-    *,
-    inside: BytesPerSecond,
-    outside: BytesPerSecond,
+    device: Bytes, node: Bytes, latency: Seconds, *, inside: BytesPerSecond, outside: BytesPerSecond
 ) -> Seconds:
     """Time in which neighbours send to each other, all at once.
 

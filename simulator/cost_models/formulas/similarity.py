@@ -71,17 +71,11 @@ def cell_search_time(
     """
     product = DIFFERENCE * centroids * dimension / rate
     selection = 2 * DISTANCE * centroids / (SELECTION * bandwidth)
-    return (
-        queries * (product + selection) + DISTANCE * centroids * dimension / bandwidth
-    )
+    return queries * (product + selection) + DISTANCE * centroids * dimension / bandwidth
 
 
 def scan_time(
-    code: Bytes,
-    codes: Count,
-    probes: Count,
-    passing: Ratio,
-    scan_rate: BytesPerSecond,
+    code: Bytes, codes: Count, probes: Count, passing: Ratio, scan_rate: BytesPerSecond
 ) -> Seconds:
     """Time to make the tables of a query's cells, and to look its codes up.
 

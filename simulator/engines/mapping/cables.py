@@ -29,9 +29,7 @@ def has_switches(router: Router) -> bool:
     return wiring.num_endpoints == 1 or wiring.network.num_switches > 0
 
 
-def host_limits(
-    router: Router, cluster: Cluster, profile: Profile, per_node: int
-) -> HostLimits:
+def host_limits(router: Router, cluster: Cluster, profile: Profile, per_node: int) -> HostLimits:
     """Limits of a node that are lower than what its cables carry.
 
     Args:

@@ -17,14 +17,7 @@ from functools import cache
 
 from rehearsal.simulator.engines.network import Traffic
 from rehearsal.simulator.lowering.message_ops import Sent
-from rehearsal.simulator.primitives.workload import (
-    Axis,
-    Beside,
-    Body,
-    Message,
-    Workload,
-    leaves,
-)
+from rehearsal.simulator.primitives.workload import Axis, Beside, Body, Message, Workload, leaves
 
 MAX_EVENTS = 50_000  # messages and phases of a whole step: about a CPU second
 MAX_CALLS = 10_000  # of collectives in the layers of a whole step: about as long

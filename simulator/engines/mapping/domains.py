@@ -12,9 +12,7 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.racks import Racks
 
 
-def in_domains(
-    place: Place, section: ClusterSection, cluster: Cluster, profile: Profile
-) -> Place:
+def in_domains(place: Place, section: ClusterSection, cluster: Cluster, profile: Profile) -> Place:
     """A place on a graph of nodes, with the nodes joined into NVLink domains.
 
     Args:

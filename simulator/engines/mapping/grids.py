@@ -35,10 +35,7 @@ class Grid(NamedTuple):
 
 
 def grids(
-    groups: Sequence[Group],
-    shape: Sequence[int],
-    per_node: int,
-    ordered: Callable[[Group], Group],
+    groups: Sequence[Group], shape: Sequence[int], per_node: int, ordered: Callable[[Group], Group]
 ) -> Iterator[Grid]:
     """Ways to lay rows along some dimensions of a grid, and columns along the others.
 
@@ -99,9 +96,7 @@ def grid_shape(router: Router) -> tuple[int, ...]:
     return wiring.network.shape if isinstance(wiring, Wiring) else ()
 
 
-def _boxes(
-    groups: Sequence[Group], shape: Sequence[int], per_node: int
-) -> list[Integers]:
+def _boxes(groups: Sequence[Group], shape: Sequence[int], per_node: int) -> list[Integers]:
     """Groups as equal boxes of a grid, none of them flat; empty if they are none."""
     if not shape:
         return []
@@ -113,8 +108,7 @@ def _boxes(
 def _box(group: Group, shape: Sequence[int]) -> Integers:
     """Devices of a group by their places along each dimension; empty if some lack."""
     places = [
-        np.unique(along, return_inverse=True)
-        for along in np.unravel_index(np.array(group), shape)
+        np.unique(along, return_inverse=True) for along in np.unravel_index(np.array(group), shape)
     ]
     sizes = [len(values) for values, _ in places]
     if prod(sizes) != len(group):

@@ -65,9 +65,7 @@ def _groups(
         place: of a rank whose group alone is asked for.
     """
     plane = int(mesh.degrees.plane)
-    places = (
-        _members(span, plane) if place is None else np.array([group_of(span, place)])
-    )
+    places = _members(span, plane) if place is None else np.array([group_of(span, place)])
     devices = [mesh.first + mesh.degrees.device(stage, places) for stage in stages]  # type: ignore[arg-type]  # plain arithmetic, which takes arrays
     return tuple(map(tuple, np.hstack(devices).tolist()))
 

@@ -15,12 +15,7 @@ import numpy as np
 from rehearsal.simulator.engines.mapping.cables import has_switches
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group
-from rehearsal.simulator.engines.network import (
-    RingOrder,
-    Router,
-    best_ring_order,
-    ring_load,
-)
+from rehearsal.simulator.engines.network import RingOrder, Router, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.ring_order import common_ring_order
 from rehearsal.topologies.graphs.arrays import Integers
 from rehearsal.topologies.racks import Racks
@@ -89,9 +84,7 @@ class Rings:
             group: order
             for rings in map(tuple, alike.values())
             if len(rings) > most
-            for group, order in zip(
-                rings, common_ring_order(self.router, rings), strict=True
-            )
+            for group, order in zip(rings, common_ring_order(self.router, rings), strict=True)
         }
 
     def part(self, group: Group) -> Group:
@@ -109,10 +102,7 @@ class Rings:
         per_node = self.hosts.per_node
         if len(order) > 1 and order[0] // per_node != order[1] // per_node:
             return [order]
-        nodes = [
-            list(devices)
-            for _, devices in groupby(order, lambda device: device // per_node)
-        ]
+        nodes = [list(devices) for _, devices in groupby(order, lambda device: device // per_node)]
         reached = min(map(len, nodes))
         if len(nodes) == 1 or reached == 1:
             return [order]

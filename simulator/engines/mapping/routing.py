@@ -93,9 +93,7 @@ def plan_place(
         seed: of hashed routes.
         has_others: whether hosts that the plan's workers leave free send, too.
     """
-    rates = Rates(
-        adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile)
-    )
+    rates = Rates(adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile))
     machine = build_machine(section, rates, seed=seed, has_others=has_others)
     assert machine is not None, "only plans with a graph come here"
     limits = host_limits(machine, cluster, profile, cluster.devices_per_node)
@@ -152,11 +150,7 @@ def _inside_nodes(pricer: Pricer) -> tuple[Axis, ...]:
     """Axes of the collectives in layers whose groups each lie within a node."""
     spans = {axis: pricer.degrees.placed(axis) for axis in _OF_LAYERS}
     per_node = pricer.cluster.devices_per_node
-    return tuple(
-        axis
-        for axis, (ranks, stride) in spans.items()
-        if not per_node % (ranks * stride)
-    )
+    return tuple(axis for axis, (ranks, stride) in spans.items() if not per_node % (ranks * stride))
 
 
 def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
@@ -176,8 +170,7 @@ def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
         known.traffic.clear()
     ideal = ideal_clusters(place.router, plan.cluster, pricer.cluster, pricer.profile)
     pricers = [
-        pricer if each is pricer.cluster else replace(pricer, cluster=each)
-        for each in ideal or ()
+        pricer if each is pricer.cluster else replace(pricer, cluster=each) for each in ideal or ()
     ]
 
     def on_switch(message: Message, algorithm: str) -> Way | None:
@@ -190,16 +183,10 @@ def make_builder(plan: Plan, pricer: Pricer, place: Place) -> TrafficBuilder:
         mesh=Mesh(pricer.degrees, place.first),
         hosts=hosts,
         rings=Rings(
-            router=place.router,
-            hosts=hosts,
-            places=places,
-            first=place.first,
-            known=known.orders,
+            router=place.router, hosts=hosts, places=places, first=place.first, known=known.orders
         ),
         algorithm=plan.synchronization.algorithm,
-        usual=partial(
-            pricer.algorithm_on_graph, has_switches=has_switches(place.router)
-        ),
+        usual=partial(pricer.algorithm_on_graph, has_switches=has_switches(place.router)),
         on_switch=on_switch,
         limits=place.limits,
         bundled=bundled,

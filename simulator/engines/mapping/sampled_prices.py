@@ -60,10 +60,7 @@ class _Slowdowns:
     def _routed(self, message: Message) -> Ratio:
         plane = int(self.on_switch.degrees.plane)
         places = (Sent(message, (Role(0, stage, 0, plane),)) for stage in self.stages)
-        by_groups = {
-            tuple(self.builder.mesh.groups(message, sent.roles)): sent
-            for sent in places
-        }
+        by_groups = {tuple(self.builder.mesh.groups(message, sent.roles)): sent for sent in places}
         times = [
             self.builder.traffic(sent).isolated_time()
             for sent in by_groups.values()

@@ -31,18 +31,14 @@ def server_messages(
     devices = [node for group in groups for node in hosts.nodes(group)]
     nodes, number = np.unique(devices, return_counts=True)
     count = len(servers.held)
-    places = server_nodes(
-        count, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated
-    )
+    places = server_nodes(count, servers.cluster.num_nodes, is_dedicated=servers.is_dedicated)
     of_server = home + np.array(places)
     worker, server = np.repeat(nodes, count), np.tile(of_server, len(nodes))
     size = np.outer(message.size * number / servers.copies, servers.held).ravel()
     is_sent = (worker != server) & (size > 0)
     lanes = min(hosts.adapters, hosts.per_node)
     ends = np.stack([worker[is_sent], server[is_sent]]) * hosts.per_node
-    ends = (
-        ends[:, :, np.newaxis] + np.arange(lanes) * hosts.per_node // lanes
-    ).reshape(2, -1)
+    ends = (ends[:, :, np.newaxis] + np.arange(lanes) * hosts.per_node // lanes).reshape(2, -1)
     used, place = np.unique(ends, return_inverse=True)
     sender, receiver = place.reshape(2, -1)
     if message.pattern == "pull":

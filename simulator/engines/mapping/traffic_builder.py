@@ -30,10 +30,7 @@ from rehearsal.simulator.cost_models.collectives.options import DEFAULTS, Option
 from rehearsal.simulator.cost_models.collectives.rounds import Round
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.cost_models.collectives.use import Collective, algorithm_for
-from rehearsal.simulator.cost_models.formulas.all_reduces import (
-    chain_and_trees,
-    switches_and_trees,
-)
+from rehearsal.simulator.cost_models.formulas.all_reduces import chain_and_trees, switches_and_trees
 from rehearsal.simulator.cost_models.formulas.collectives import grain_of
 from rehearsal.simulator.engines.mapping.cables import has_switches
 from rehearsal.simulator.engines.mapping.effort import check_messages
@@ -55,10 +52,7 @@ _USUAL = {"broadcast": "chain", "reduce": "chain"}
 _SAME = 1 - 1e-9  # ratio of times that rounding leaves
 _RINGS = frozenset({"ring", "bidirectional-ring"})
 _IN_ORDER = frozenset({"multi-ring", "hierarchical"})
-_OVER_NODES = {
-    "double-binary-tree": chain_and_trees,
-    "nvls-tree": switches_and_trees,
-}
+_OVER_NODES = {"double-binary-tree": chain_and_trees, "nvls-tree": switches_and_trees}
 _PIPELINED = frozenset({*_OVER_NODES, "chain"})
 
 
@@ -165,9 +159,7 @@ class TrafficBuilder:
                 name = self._name(message)
                 return self.arranged(pattern, message.size, groups, name)
 
-    def _collective(
-        self, pattern: Pattern, message: Message, groups: tuple[Group, ...]
-    ) -> Traffic:
+    def _collective(self, pattern: Pattern, message: Message, groups: tuple[Group, ...]) -> Traffic:
         """Traffic of a collective, by the algorithm that it takes."""
         name = self._name(message)
         ideal = self.on_switch(message, name)
@@ -235,9 +227,7 @@ class TrafficBuilder:
         is_piped = name in _PIPELINED and any(map(self.hosts.is_spread, ends))
         if ideal and is_piped and has_switches(self.router):
             devices, flow = self._steady_flow(way)
-            traffic = self._carried(
-                [devices], [flow], 0.0, ideal.latency, is_collective=True
-            )
+            traffic = self._carried([devices], [flow], 0.0, ideal.latency, is_collective=True)
             return replace(traffic, least=ideal.time)
         if is_piped and 1 < per_node < len(ends[0]):
             inner_steps: float = per_node - 1
@@ -252,11 +242,7 @@ class TrafficBuilder:
             ends = tuple(g[place::per_node] for g in ends for place in range(per_node))
             size /= per_node
         check_messages(
-            self.router,
-            (pattern, name),
-            ends,
-            options.num_servers,
-            bundled=self.bundled,
+            self.router, (pattern, name), ends, options.num_servers, bundled=self.bundled
         )
         rounds = TABLE[pattern, name].rounds(len(ends[0]), size, options)  # type: ignore[index]  # no send
         latency = self.hosts.hop(ends[0])
@@ -267,9 +253,7 @@ class TrafficBuilder:
             start += ideal.latency - own
         traffic = self._carried(ends, rounds, latency, start, is_collective=True)
         return replace(
-            traffic,
-            cpu_cost=self.hosts.cpu_cost(way.groups),
-            least=ideal.time if ideal else 0.0,
+            traffic, cpu_cost=self.hosts.cpu_cost(way.groups), least=ideal.time if ideal else 0.0
         )
 
     def _steady_flow(self, way: Arrangement) -> tuple[Group, Round]:
@@ -350,9 +334,7 @@ class TrafficBuilder:
         given = Arrangement("all-reduce", "torus-2d", groups, size, options)
         shape, per_node = grid_shape(self.router), self.hosts.per_node
         ways = [
-            given._replace(
-                groups=grid.groups, options=replace(options, columns=grid.columns)
-            )
+            given._replace(groups=grid.groups, options=replace(options, columns=grid.columns))
             for grid in grids(groups, shape, per_node, self.rings.part)
         ]
         return self._soonest(ways or [given])
@@ -370,14 +352,10 @@ class TrafficBuilder:
         if key not in self.made:
             latency = self.hosts.fit(groups).transfer
             rounds = [_to_the_next(size, len(groups[0]), is_ring=is_ring)]
-            self.made[key] = self._carried(
-                groups, rounds, latency, is_collective=is_ring
-            )
+            self.made[key] = self._carried(groups, rounds, latency, is_collective=is_ring)
         return self.made[key]
 
-    def _exchanged(
-        self, sends: tuple[Transfer, ...], groups: tuple[Group, ...]
-    ) -> Traffic:
+    def _exchanged(self, sends: tuple[Transfer, ...], groups: tuple[Group, ...]) -> Traffic:
         """Traffic of neighbours that send to each other at once."""
         key = ("neighbour-exchange", sends, groups)
         if key not in self.made:
@@ -397,12 +375,8 @@ class TrafficBuilder:
         if key not in self._served_by:
             assert self.servers is not None, "somebody has what is pushed"
             home = self.mesh.first // self.hosts.per_node
-            ends, round_ = server_messages(
-                message, groups, self.hosts, self.servers, home
-            )
-            inside = self.servers.time_in_nodes(
-                message.pattern, message.size, message.pair[0]
-            )
+            ends, round_ = server_messages(message, groups, self.hosts, self.servers, home)
+            inside = self.servers.time_in_nodes(message.pattern, message.size, message.pair[0])
             cpu_cost = self.hosts.cpu_cost(groups)
             # Nothing crosses the network if the only server is on the sender's node.
             traffic = self._carried([ends or groups[0]], [round_], 0.0, inside)
@@ -421,9 +395,7 @@ class TrafficBuilder:
 
 
 @lru_cache(maxsize=16)
-def _all_sends(
-    pattern: Pattern, name: str, num_ranks: int, size: Bytes, options: Options
-) -> Round:
+def _all_sends(pattern: Pattern, name: str, num_ranks: int, size: Bytes, options: Options) -> Round:
     """The sends of all rounds of a collective as one round."""
     rounds = TABLE[pattern, name].rounds(num_ranks, size, options)
     return Round(

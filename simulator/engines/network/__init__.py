@@ -2,11 +2,7 @@
 
 from rehearsal.simulator.engines.network.fair import Flows, fair_rates
 from rehearsal.simulator.engines.network.fluid import FluidNetwork
-from rehearsal.simulator.engines.network.ring_order import (
-    RingOrder,
-    best_ring_order,
-    ring_load,
-)
+from rehearsal.simulator.engines.network.ring_order import RingOrder, best_ring_order, ring_load
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.simulator.engines.network.traffic import CpuCost, Traffic
 

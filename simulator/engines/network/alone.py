@@ -44,11 +44,7 @@ class Alone:
 
     @classmethod
     def of(
-        cls,
-        rounds: Sequence[RoutedRound],
-        bandwidth: Floats,
-        delay: Floats,
-        limit: BytesPerSecond,
+        cls, rounds: Sequence[RoutedRound], bandwidth: Floats, delay: Floats, limit: BytesPerSecond
     ) -> Alone:
         """Take rounds off a network whose links have these bandwidths."""
         links = [round_.flows.link for round_ in rounds]

@@ -69,9 +69,7 @@ class Pulses:
         """Send a message now, and the next when its time has come and this arrived."""
         self._send(network, goes_on, one_flow(self.link, self.size * self.fraction, 1))
 
-    def _send(
-        self, network: FluidNetwork, goes_on: GoesOn, job: tuple[Flows, Floats]
-    ) -> None:
+    def _send(self, network: FluidNetwork, goes_on: GoesOn, job: tuple[Flows, Floats]) -> None:
         if goes_on():
             next_one = _Second(lambda: self._send(network, goes_on, job))
             sent = network.start_flow(*job)
@@ -104,9 +102,7 @@ def stream(router: Router, ends: tuple[int, int], rate: BytesPerSecond) -> Strea
     return Stream(link, fraction, rate)
 
 
-def pulses(
-    router: Router, ends: tuple[int, int], size: Bytes, period: Seconds
-) -> Pulses:
+def pulses(router: Router, ends: tuple[int, int], size: Bytes, period: Seconds) -> Pulses:
     """Messages from one endpoint to another.
 
     Args:

@@ -113,9 +113,7 @@ class BindingLinks:
         self._instead = np.arange(len(bandwidth))
         self._instead[used] = used[stand_in]
         self._is_binding = np.zeros(len(bandwidth), bool)
-        self._is_binding[used[left[(_highest if is_exact else _collisions)(hops)]]] = (
-            True
-        )
+        self._is_binding[used[left[(_highest if is_exact else _collisions)(hops)]]] = True
 
     def lean(self, flows: Flows) -> Flows:
         """Flows without the links that never hold them back."""
@@ -137,9 +135,7 @@ def _hops(flows: Sequence[Flows], bandwidth: Floats) -> _Hops:
     return _Hops(link, flow, share / bandwidth[link])
 
 
-def _merged_in_turn(
-    hops: _Hops, marks: Integers, ends: Integers
-) -> tuple[_Hops, Integers]:
+def _merged_in_turn(hops: _Hops, marks: Integers, ends: Integers) -> tuple[_Hops, Integers]:
     """Merge links that differ only within one set; also return their stand-ins.
 
     Args:

@@ -54,9 +54,7 @@ class EqualFlows:
         """
         self._starts: dict[int, Callable[[Bytes], Any]] = {}
         for kinds in _meeting(ports):
-            crossed = [
-                own for port in ports if any(map(any, (own := port.of(kinds))[1:]))
-            ]
+            crossed = [own for port in ports if any(map(any, (own := port.of(kinds))[1:]))]
             group = MeetingFlows(clock, crossed)
             for place, kind in enumerate(kinds):
                 self._starts[kind] = partial(group.start, place)
@@ -146,9 +144,7 @@ def _meeting(ports: Sequence[Port]) -> list[tuple[int, ...]]:
     """Kinds of flows in groups that share no port: each has few numbers to remember."""
     groups: list[set[int]] = []
     for _, every, one in ports:
-        kinds = {
-            kind for kind, on in enumerate(zip(every, one, strict=True)) if any(on)
-        }
+        kinds = {kind for kind, on in enumerate(zip(every, one, strict=True)) if any(on)}
         apart = [group for group in groups if not group & kinds]
         groups = [*apart, kinds.union(*(group for group in groups if group & kinds))]
     return [tuple(sorted(group)) for group in groups]

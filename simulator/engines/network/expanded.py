@@ -185,10 +185,7 @@ def _joined(rounds: Sequence[RoutedRound]) -> Flows:
 
 
 def _visits(
-    sender: Integers,
-    receiver: Integers,
-    rounds: Sequence[RoutedRound],
-    num_participants: int,
+    sender: Integers, receiver: Integers, rounds: Sequence[RoutedRound], num_participants: int
 ) -> _Visits:
     """Visits of all participants, in order of rounds."""
     lengths = [len(round_.sender) for round_ in rounds]

@@ -188,9 +188,7 @@ class _Links:
 
 
 def _counts(links: list[Integers], size: int) -> Integers:
-    return reduce(
-        np.add, [np.bincount(of_block.ravel(), None, size) for of_block in links]
-    )
+    return reduce(np.add, [np.bincount(of_block.ravel(), None, size) for of_block in links])
 
 
 def _pulls(blocks: list[_Block], size: int) -> Floats:

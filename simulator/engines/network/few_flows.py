@@ -20,14 +20,7 @@ from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.simulator.engines.network.local_rates import KnownRates
 from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-    SecondsPerByte,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
 
 SAME_TIME = 2.0**-48  # a few roundings of the clock: what ends so close ends together
 _ROUNDING: Ratio = 2.0**-46  # of a rate, which then is the same
@@ -51,9 +44,7 @@ class Route(NamedTuple):
     most: BytesPerSecond
 
 
-def routes_of(
-    flows: Flows, bandwidth: Floats, limit: BytesPerSecond | Floats
-) -> list[Route]:
+def routes_of(flows: Flows, bandwidth: Floats, limit: BytesPerSecond | Floats) -> list[Route]:
     """Routes of flows, in plain numbers; one without links has no limit but its own.
 
     Args:
@@ -69,9 +60,7 @@ def routes_of(
     rates = np.minimum(most, limit).tolist()
     return [
         Route(tuple(link[first:last]), tuple(hops[first:last]), rate)
-        for (first, last), rate in zip(
-            pairwise(flows.start.tolist()), rates, strict=True
-        )
+        for (first, last), rate in zip(pairwise(flows.start.tolist()), rates, strict=True)
     ]
 
 

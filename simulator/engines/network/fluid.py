@@ -24,13 +24,7 @@ from numpy.typing import ArrayLike
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.binding_links import BindingLinks
 from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.few_flows import (
-    FewFlows,
-    Flow,
-    OnEnd,
-    Route,
-    routes_of,
-)
+from rehearsal.simulator.engines.network.few_flows import FewFlows, Flow, OnEnd, Route, routes_of
 from rehearsal.simulator.engines.network.jobs import one_flow
 from rehearsal.simulator.engines.network.many_flows import ManyFlows, succeed
 from rehearsal.simulator.engines.network.uncontended import UncontendedJob
@@ -115,9 +109,7 @@ class FluidNetwork:
         link, size = np.asarray(links, np.int64), np.asarray(sizes, np.float64)
         size = np.broadcast_to(size, link.shape)
         if not (weight > 0 and latency >= 0 and limit > 0 and np.all(size >= 0)):
-            raise ValueError(
-                "weight and limit must be above 0, latency and sizes at least 0"
-            )
+            raise ValueError("weight and limit must be above 0, latency and sizes at least 0")
         job, largest = one_flow(link, size, weight)
         return self._start(self._prepare(job, limit), largest, latency, alone, work)
 
@@ -217,9 +209,7 @@ class FluidNetwork:
         self._gather(flows.link)
         self._many.start(flows, sizes, on_end, limit=limit, work=work)
 
-    def start_one(
-        self, flow: Flow, alone: Seconds = 0.0, latency: Seconds = 0.0
-    ) -> None:
+    def start_one(self, flow: Flow, alone: Seconds = 0.0, latency: Seconds = 0.0) -> None:
         """Start a flow that is in plain numbers.
 
         Args:

@@ -67,9 +67,7 @@ class _Limited:
 
     @cached_property
     def bandwidth(self) -> Floats:
-        return np.append(
-            self.graph.bandwidth, np.repeat(self._rates, 2 * self._num_nodes)
-        )
+        return np.append(self.graph.bandwidth, np.repeat(self._rates, 2 * self._num_nodes))
 
     @cached_property
     def representative(self) -> Integers:
@@ -82,9 +80,7 @@ class _Limited:
         count = len(self._rates) if self.is_collective else self.limits.total < inf
         is_apart = nodes[:, 0] != nodes[:, 1]
         blocks = self._num_nodes * np.arange(2 * count)
-        added = (
-            len(self.graph.bandwidth) + blocks + np.tile(nodes[is_apart], int(count))
-        )
+        added = len(self.graph.bandwidth) + blocks + np.tile(nodes[is_apart], int(count))
         places = np.repeat(routes.start[1:][is_apart], len(blocks))
         return Routes(
             routes.start + len(blocks) * np.append(0, np.cumsum(is_apart)),

@@ -62,9 +62,7 @@ class KnownRates:
             _fill(on_link, self._width, met)
             if len(self._known) == _MOST_KNOWN:
                 self._known.clear()
-            self._known[key] = {
-                id(flow.route): (flow.next, flow.full, flow.route) for flow in met
-            }
+            self._known[key] = {id(flow.route): (flow.next, flow.full, flow.route) for flow in met}
         else:
             for flow in met:
                 flow.next, flow.full, _ = known[id(flow.route)]
@@ -133,9 +131,7 @@ def _fill(
     return crossed
 
 
-def _settle(
-    on_link: OnLink, width: Sequence[BytesPerSecond], crossed: Iterable[int]
-) -> None:
+def _settle(on_link: OnLink, width: Sequence[BytesPerSecond], crossed: Iterable[int]) -> None:
     """Let rates rise together until links are full, the lowest first.
 
     Flows that have their most before their link is full leave the rest to others. What

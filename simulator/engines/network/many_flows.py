@@ -15,22 +15,9 @@ import numpy as np
 
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.fair import Flows
-from rehearsal.simulator.engines.network.few_flows import (
-    SAME_TIME,
-    Flow,
-    OnEnd,
-    routes_of,
-)
-from rehearsal.simulator.engines.network.jobs import (
-    Jobs,
-    connected,
-    limited_rates,
-    subset,
-)
-from rehearsal.simulator.engines.network.uncontended import (
-    UncontendedJob,
-    UncontendedJobs,
-)
+from rehearsal.simulator.engines.network.few_flows import SAME_TIME, Flow, OnEnd, routes_of
+from rehearsal.simulator.engines.network.jobs import Jobs, connected, limited_rates, subset
+from rehearsal.simulator.engines.network.uncontended import UncontendedJob, UncontendedJobs
 from rehearsal.topologies.graphs.arrays import Booleans, Floats, Integers, sums
 from rehearsal.topologies.units import BytesPerSecond, Count, SecondsPerByte
 
@@ -192,14 +179,7 @@ class ManyFlows:
             jobs.work[which],
         )
         return [
-            Flow(
-                route,
-                size,
-                self._batches[owner].on_end,
-                place=place,
-                weight=weight,
-                work=work,
-            )
+            Flow(route, size, self._batches[owner].on_end, place=place, weight=weight, work=work)
             for route, size, owner, place, weight, work in zip(
                 routes_of(flows, self.bandwidth, jobs.limit[which]),
                 *(column.tolist() for column in columns),

@@ -58,9 +58,7 @@ class Phase:
         return bool(np.all(np.abs(self.share - other.share) <= _SAME))
 
 
-def even_phase(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> Phase | None:
+def even_phase(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Phase | None:
     """A round as a job, or None if its messages do not go and end together.
 
     Args:
@@ -75,9 +73,7 @@ def even_phase(
     return _phase(round_, float(round_.latency.max()), time, least)
 
 
-def end_together(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> bool:
+def end_together(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> bool:
     """Whether the messages of a round take equally long if all move at once.
 
     Messages of one size do if each crosses a link that is as busy as the busiest, so
@@ -96,9 +92,7 @@ def end_together(
     return bool(is_limited or np.logical_or.reduceat(is_full[link], start[:-1]).all())
 
 
-def _longest(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> Seconds:
+def _longest(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Seconds:
     """Transfer time of the slowest message if all of a round move at once [s]."""
     if not is_one(round_.size):
         return float(_transfer_times(round_, bandwidth, flow_limit).max())
@@ -154,9 +148,7 @@ def staggered_time(
     return float(max(upper, round_.latency.max()))
 
 
-def paced_phase(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> Phase | None:
+def paced_phase(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Phase | None:
     """A round that is all there is as a job, or None if that is not exact.
 
     If no message slows another, each always takes the same time, and all wait, by way
@@ -191,9 +183,7 @@ def paced_phase(
     return _phase(round_, float(round_.latency[slowest]), time, time)
 
 
-def _transfer_times(
-    round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond
-) -> Floats:
+def _transfer_times(round_: RoutedRound, bandwidth: Floats, flow_limit: BytesPerSecond) -> Floats:
     """Time of each message if all of a round move at once [s].
 
     Args:
@@ -236,9 +226,7 @@ def timed_phase(round_: RoutedRound, bandwidth: Floats, time: Seconds) -> Phase:
     return _phase(round_, latency, time - latency, time - latency)
 
 
-def _phase(
-    round_: RoutedRound, latency: Seconds, transfer: Seconds, least: Seconds
-) -> Phase:
+def _phase(round_: RoutedRound, latency: Seconds, transfer: Seconds, least: Seconds) -> Phase:
     """A round as a job.
 
     Args:

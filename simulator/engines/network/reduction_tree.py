@@ -47,9 +47,7 @@ def tree_routes(
     return Routes(start, link, np.ones(len(link)), np.concatenate(latency))
 
 
-def _branches(
-    router: Router, group: Integers
-) -> tuple[list[list[int]], list[list[int]], Floats]:
+def _branches(router: Router, group: Integers) -> tuple[list[list[int]], list[list[int]], Floats]:
     """Each rank's own links up and down the tree, and its latency to the root.
 
     A tree is known by the routes to and from its first rank.
@@ -59,9 +57,7 @@ def _branches(
     across = np.stack([group, np.roll(group, -1)], 1)
     routes = router.routes(np.concatenate([there, back, across]))
     ways = [set(routes.of(pair)[0].tolist()) for pair in range(3 * number)]
-    falling, rising, crossing = (
-        ways[part * number : (part + 1) * number] for part in range(3)
-    )
+    falling, rising, crossing = (ways[part * number : (part + 1) * number] for part in range(3))
     for rank, way in enumerate(crossing):
         after = (rank + 1) % number
         up, down = rising[rank] - rising[after], falling[after] - falling[rank]

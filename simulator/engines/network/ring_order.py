@@ -97,9 +97,7 @@ def _best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
         if len(ring) <= MAX_SEARCHED and not _is_healthy_clos(router):
             order = _searched(Search(router, hosts), tuple(map(tuple, orders.tolist())))
         else:
-            order = orders[
-                _costs(router, ring[orders]).best() if len(orders) > 1 else 0
-            ]
+            order = orders[_costs(router, ring[orders]).best() if len(orders) > 1 else 0]
     load, given_load = _loads(router, np.stack([ring[order], ring]))
     return RingOrder(
         hosts=tuple(ring[order].tolist()),
@@ -110,9 +108,7 @@ def _best_order(router: Router, hosts: tuple[int, ...]) -> RingOrder:
 
 
 @lru_cache(maxsize=64)
-def common_ring_order(
-    router: Router, rings: tuple[tuple[int, ...], ...]
-) -> list[RingOrder]:
+def common_ring_order(router: Router, rings: tuple[tuple[int, ...], ...]) -> list[RingOrder]:
     """Orders of many rings of one shape, from a search for the first alone.
 
     All take the first's order of places, unless they load the links less as given.

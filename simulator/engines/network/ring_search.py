@@ -16,13 +16,7 @@ import numpy as np
 from typing_extensions import override
 
 from rehearsal.simulator.engines.network.router import Router
-from rehearsal.topologies.graphs.arrays import (
-    Floats,
-    Integers,
-    expand,
-    renumbered,
-    sums,
-)
+from rehearsal.topologies.graphs.arrays import Floats, Integers, expand, renumbered, sums
 
 _MAX_ROUNDS = 100
 _DIGITS = 9  # costs that differ less are equal: sums in another order are no better
@@ -64,8 +58,7 @@ class Hops:
         """Costs of orders, each a row of hops."""
         batch = max(_BATCH // self.num_links, 1)
         parts = [
-            self._costs(orders[first : first + batch])
-            for first in range(0, len(orders), batch)
+            self._costs(orders[first : first + batch]) for first in range(0, len(orders), batch)
         ]
         return Costs(*(np.concatenate(part) for part in zip(*parts, strict=True)))
 
@@ -108,9 +101,7 @@ class Search:
         self.size = len(hosts)
         ends = np.stack([np.repeat(hosts, self.size), np.tile(hosts, self.size)], 1)
         self.hops = Hops(router, ends)
-        self.alone = Costs(
-            *(each.reshape(self.size, self.size) for each in self.hops.times())
-        )
+        self.alone = Costs(*(each.reshape(self.size, self.size) for each in self.hops.times()))
         self._digest = self.hops.digest
 
     @override

@@ -60,9 +60,7 @@ class RoutedFlows:
             return done
         self._advance()
         ends = self._ends[route]
-        heapq.heappush(
-            ends, (float(self._moved[route]) + size, next(self._order), done)
-        )
+        heapq.heappush(ends, (float(self._moved[route]) + size, next(self._order), done))
         self._next[route] = ends[0][0]
         self._count[route] += 1
         self._fair.change(route, 1)
@@ -200,9 +198,7 @@ class FairTable:
         return rates / self._unit
 
 
-def _table(
-    route: Integers, link: Integers, part: Floats, is_kept: Booleans, number: int
-) -> Floats:
+def _table(route: Integers, link: Integers, part: Floats, is_kept: Booleans, number: int) -> Floats:
     """Parts of kept links by route; links that all routes load alike are one column."""
     place = np.cumsum(is_kept) - 1
     keep = is_kept[link]

@@ -111,9 +111,7 @@ class RoutedRounds(Sequence[RoutedRound]):
         self._rounds = _merged(rounds)
         sends = [len(round_.sender) * len(groups) for round_ in self._rounds]
         counts = [round_.count for round_ in self._rounds]
-        self.num_messages = sum(
-            n * count for n, count in zip(sends, counts, strict=True)
-        )
+        self.num_messages = sum(n * count for n, count in zip(sends, counts, strict=True))
         self.num_different = sum(sends)
         self.is_chained = _is_chained(self._rounds)
         self.is_kept = self.num_different <= MAX_KEPT
@@ -160,13 +158,9 @@ class RoutedRounds(Sequence[RoutedRound]):
             return []
         endpoints = self._endpoints
         sender = np.concatenate([round_.sender for round_ in rounds]).astype(np.int64)
-        receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(
-            np.int64
-        )
+        receiver = np.concatenate([round_.receiver for round_ in rounds]).astype(np.int64)
         size = np.concatenate([round_.size for round_ in rounds]).astype(np.float64)
-        routes = _routes(
-            self._router, endpoints, sender, receiver, bundled=self._bundled
-        )
+        routes = _routes(self._router, endpoints, sender, receiver, bundled=self._bundled)
         group = np.arange(len(endpoints))[:, np.newaxis]
         base = group * (endpoints.shape[1] + 1)
         cuts = np.cumsum([0, *(len(round_.sender) for round_ in rounds)]).tolist()
@@ -190,9 +184,7 @@ class RoutedRounds(Sequence[RoutedRound]):
 def _endpoints(router: Router, groups: Sequence[Sequence[int]]) -> Integers:
     sizes = {len(group) for group in groups}
     if len(sizes) != 1:
-        raise GraphError(
-            f"groups of {sorted(sizes)} ranks; all groups must be of one size"
-        )
+        raise GraphError(f"groups of {sorted(sizes)} ranks; all groups must be of one size")
     endpoints = np.array(groups, np.int64)
     last = router.num_endpoints - 1
     if endpoints.size and not 0 <= endpoints.min() <= endpoints.max() <= last:
@@ -215,12 +207,7 @@ def _merged(rounds: Sequence[Round]) -> list[Round]:
 
 
 def _routes(
-    router: Router,
-    endpoints: Integers,
-    sender: Integers,
-    receiver: Integers,
-    *,
-    bundled: bool,
+    router: Router, endpoints: Integers, sender: Integers, receiver: Integers, *, bundled: bool
 ) -> Routes:
     """Routes of all sends of the first group, then of the next."""
     switch = endpoints.shape[1]

@@ -46,19 +46,10 @@ from rehearsal.simulator.engines.network.phases import (
     uniform_phase,
     whole_phase,
 )
-from rehearsal.simulator.engines.network.routed_messages import (
-    RoutedRound,
-    RoutedRounds,
-)
+from rehearsal.simulator.engines.network.routed_messages import RoutedRound, RoutedRounds
 from rehearsal.simulator.engines.network.router import Router
 from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Seconds,
-    SecondsPerByte,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds, SecondsPerByte
 
 MAX_MESSAGES = 20_000  # where few of them coincide, seconds
 MAX_PACED = 2_000
@@ -161,9 +152,7 @@ class Traffic:
         """
         delay = np.zeros(sum(map(len, groups)) + len(groups))
         if delays:
-            delay[:] = [
-                delays.get(end, 0.0) for group in groups for end in (*group, -1)
-            ]
+            delay[:] = [delays.get(end, 0.0) for group in groups for end in (*group, -1)]
         return cls(
             RoutedRounds(router, groups, rounds, latency, bundled=bundled),
             router.bandwidth,
@@ -279,9 +268,7 @@ class Traffic:
         clock = network.clock
         done, earliest = clock.event(), clock.now + self.least
         if self.is_in_turn(expanded=expanded):
-            _Sequence(network, self._phases, self._work, done, earliest).next(
-                self._begin
-            )
+            _Sequence(network, self._phases, self._work, done, earliest).next(self._begin)
             return done
         delay, rounds = self.delay + self.start, self.rounds[:]
         sent = Expanded(network, rounds, delay, self.flow_limit, self._work).done

@@ -13,14 +13,7 @@ import numpy as np
 
 from rehearsal.simulator.engines.network.fair import Flows
 from rehearsal.topologies.graphs.arrays import Floats, Integers
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-    SecondsPerByte,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, SecondsPerByte
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

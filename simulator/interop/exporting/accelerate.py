@@ -38,9 +38,7 @@ def write(job: Job) -> str:
     config = dict(_launcher(job))
     arguments = list(_trainer_arguments(job))
     nodes = ' --machine_rank "$NODE_RANK" --main_process_ip "$MASTER_ADDR"'
-    command = (
-        f"accelerate launch --config_file THIS_FILE{nodes * (job.nodes > 1)} train.py"
-    )
+    command = f"accelerate launch --config_file THIS_FILE{nodes * (job.nodes > 1)} train.py"
     lines = [f"# {comment}" for comment in job.comments()]
     lines += ["# train.py is your script, which parses TrainingArguments:", "#"]
     lines += [" \\\n#     ".join([f"#   {command}", *arguments])]
@@ -133,9 +131,7 @@ def _mesh(job: Job) -> Iterator[tuple[str, Any]]:
     if mesh.context > 1:
         yield "cp_comm_strategy", job.named("parallelism.context_method", TORCH_CONTEXT)
     if mesh.tensor > 1:
-        job.note(
-            "Load the model for tensor parallelism, on the device mesh of accelerate."
-        )
+        job.note("Load the model for tensor parallelism, on the device mesh of accelerate.")
 
 
 def _trainer_arguments(job: Job) -> Iterator[str]:

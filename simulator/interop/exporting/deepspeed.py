@@ -7,11 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from rehearsal.simulator.interop.exporting.job import Job
-from rehearsal.simulator.interop.names import (
-    DEEPSPEED,
-    DEEPSPEED_COMMENT,
-    DEEPSPEED_OPTIMIZERS,
-)
+from rehearsal.simulator.interop.names import DEEPSPEED, DEEPSPEED_COMMENT, DEEPSPEED_OPTIMIZERS
 
 KEYS = (
     *("model.adapter_rank", "training.offload", "training.offload_parameters"),
@@ -45,10 +41,7 @@ def _batch(job: Job) -> _Settings:
 
 
 def _precision(job: Job) -> _Settings:
-    precision, gradients = (
-        job.plan.training.precision,
-        job.plan.training.gradient_precision,
-    )
+    precision, gradients = (job.plan.training.precision, job.plan.training.gradient_precision)
     job.require("training.precision", "bf16", "fp16", "fp32")
     if precision in {"bf16", "fp16"}:
         job.require("training.gradient_precision", precision, "fp32")

@@ -9,12 +9,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.models.quantization import Dequantize
 from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.interop.exporting import (
-    accelerate,
-    deepspeed,
-    megatron,
-    torchtitan,
-)
+from rehearsal.simulator.interop.exporting import accelerate, deepspeed, megatron, torchtitan
 from rehearsal.simulator.interop.exporting.job import Job, value_of
 from rehearsal.simulator.planning.libraries import LIBRARIES, unsupported
 from rehearsal.simulator.planning.libraries.support import FEATURES
@@ -54,18 +49,11 @@ _FORMATS: Mapping[str, _Format] = {
         is_script=True,
     ),
     "torchtitan": _Format(
-        ("torchtitan", "torchtitan-compiled"),
-        torchtitan.write,
-        torchtitan.KEYS,
-        is_script=True,
+        ("torchtitan", "torchtitan-compiled"), torchtitan.write, torchtitan.KEYS, is_script=True
     ),
-    "deepspeed": _Format(
-        ("deepspeed",), deepspeed.write, deepspeed.KEYS, _GRADIENT_KEYS
-    ),
+    "deepspeed": _Format(("deepspeed",), deepspeed.write, deepspeed.KEYS, _GRADIENT_KEYS),
     "accelerate": _Format(
-        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp"),
-        accelerate.write,
-        accelerate.KEYS,
+        ("hf-ddp", "hf-ddp-5", "hf-fsdp", "ddp", "fsdp"), accelerate.write, accelerate.KEYS
     ),
 }
 _ALIASES = {"megatron": "megatron-lm"}
@@ -138,9 +126,7 @@ def _model_notes(plan: Plan) -> Iterator[str]:
     if targets := model.adapter_matrices:
         names = targets if isinstance(targets, str) else ", ".join(targets)
         yield f"LoRA target modules: {re.sub(r'[^-0-9A-Z_a-z, ]', '?', names)}."
-    operators = (
-        op for layer in set(plan.build_model().layers) for op in layer.operators
-    )
+    operators = (op for layer in set(plan.build_model().layers) for op in layer.operators)
     if first := next((op for op in operators if isinstance(op, Dequantize)), None):
         double = " with double quantization" * first.is_double
         yield f"Load the base weights in {first.format}{double} in your code."
@@ -160,9 +146,7 @@ def _format_name(to: str | None, library: str | None) -> str:
         problem = f"cannot export to {to!r}"
         raise PlanError([Fault("to", problem, f"use one of {choices}", given="--to")])
     problem = f"there is no export for {library}" if library else "is not set"
-    raise PlanError(
-        [Fault("training.library", problem, f"pass --to with one of {choices}")]
-    )
+    raise PlanError([Fault("training.library", problem, f"pass --to with one of {choices}")])
 
 
 def _resolved(plan: Plan, target: str, to: str | None) -> Plan:
@@ -191,8 +175,7 @@ def _resolved(plan: Plan, target: str, to: str | None) -> Plan:
 
 def _layers_per_stage(plan: Plan) -> tuple[int, ...]:
     return tuple(
-        sum(layer.role == "block" for layer in each.stage.layers)
-        for each in staged(plan).stages
+        sum(layer.role == "block" for layer in each.stage.layers) for each in staged(plan).stages
     )
 
 
@@ -211,9 +194,7 @@ def _written(plan: Plan) -> Iterator[str]:
         section = getattr(plan, table)
         names = type(section).model_fields
         yield from (f"{table}.{n}" for n in names if n in section.model_fields_set)
-    yield from (
-        f"model.{n}" for n in _MODEL_OPTIONS if n in plan.model.model_fields_set
-    )
+    yield from (f"model.{n}" for n in _MODEL_OPTIONS if n in plan.model.model_fields_set)
 
 
 def _differs(plan: Plan, key: str) -> bool:

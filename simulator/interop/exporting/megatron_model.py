@@ -82,14 +82,11 @@ def _other_features(shape: TransformerShape) -> list[str]:
     names += [
         f.name
         for f in fields(traits)
-        if f.name not in _TRAIT_FIELDS
-        and getattr(traits, f.name) != getattr(family, f.name)
+        if f.name not in _TRAIT_FIELDS and getattr(traits, f.name) != getattr(family, f.name)
     ]
     if traits.projection_bias != traits.feed_forward_bias:
         names.append("mixed biases")
-    return [
-        _FEATURE_NAMES.get(n, n.removeprefix("has_").replace("_", " ")) for n in names
-    ]
+    return [_FEATURE_NAMES.get(n, n.removeprefix("has_").replace("_", " ")) for n in names]
 
 
 def _attention(shape: TransformerShape) -> Iterator[str]:

@@ -22,10 +22,7 @@ def option(name: str, *values: object) -> str:
 
 
 def launch_script(
-    job: Job,
-    program: str,
-    groups: Mapping[str, Iterable[str]],
-    environment: Mapping[str, str],
+    job: Job, program: str, groups: Mapping[str, Iterable[str]], environment: Mapping[str, str]
 ) -> str:
     """A script that runs `program` on every GPU of the job.
 
@@ -82,9 +79,7 @@ def _first_node(job: Job) -> list[str]:
     if job.nodes == 1:
         return []
     if job.has_slurm:
-        return [
-            'MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)'
-        ]
+        return ['MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)']
     return [
         "# Run this script on every node.",
         ': "${MASTER_ADDR:?set it to the host name of the first node}"',

@@ -7,11 +7,7 @@ from itertools import accumulate, pairwise
 
 from rehearsal.simulator.interop.exporting.job import Job
 from rehearsal.simulator.interop.exporting.script import launch_script, option
-from rehearsal.simulator.interop.names import (
-    TORCH_CONTEXT,
-    TORCHTITAN,
-    TORCHTITAN_SCHEDULES,
-)
+from rehearsal.simulator.interop.names import TORCH_CONTEXT, TORCHTITAN, TORCHTITAN_SCHEDULES
 from rehearsal.simulator.interop.torchtitan_models import flavor_of
 from rehearsal.simulator.planning.libraries.supported import checkpoint_interval
 from rehearsal.simulator.planning.rules.tokens import num_experts
@@ -71,9 +67,7 @@ def _training(job: Job) -> Iterator[str]:
     yield _override("batch.global", plan.batch.global_)
     yield option("training.local_batch_size", local)
     yield _override("run.steps", job.steps)
-    yield _override(
-        "training.precision", "float32" if precision == "fp32" else "bfloat16"
-    )
+    yield _override("training.precision", "float32" if precision == "fp32" else "bfloat16")
     if precision in _RECIPES:
         yield from _converters(job, _RECIPES[precision])
     if plan.training.has_cpu_optimizer:

@@ -40,8 +40,7 @@ _USUAL = {
 """Networks by a word in the file's name."""
 _REASONS: Mapping[str, str] = {
     **dict.fromkeys(
-        ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16", "bfloat16"),
-        CONVERGENCE,
+        ("optimizer", "scheduler", "gradient_clipping", "fp16", "bf16", "bfloat16"), CONVERGENCE
     ),
     **dict.fromkeys(
         (
@@ -229,13 +228,9 @@ def _read_offload(zero: Mapping[str, Any], stage: int, draft: Draft) -> set[str]
         if device == "nvme" or table.get("ratio", 1) != 1:
             draft.lose(line, "modelled as full offload to host RAM")
         elif device not in {"cpu", "none"}:
-            draft.lose(
-                line, "not a device (cpu, nvme or none), so nothing is offloaded"
-            )
+            draft.lose(line, "not a device (cpu, nvme or none), so nothing is offloaded")
         used |= {f"zero_optimization.{name}", f"zero_optimization.{older}"}
-    if draft.values.get("training.offload_parameters") and not draft.values.get(
-        "training.offload"
-    ):
+    if draft.values.get("training.offload_parameters") and not draft.values.get("training.offload"):
         draft.lose("offload_param", "modelled with the optimizer offloaded too")
     return used
 
@@ -296,9 +291,7 @@ def _read_optimizer(content: Mapping[str, Any], draft: Draft) -> set[str]:
     folded = name.lower().replace("_", "")
     optimizer = plan_value(DEEPSPEED_OPTIMIZERS, folded)
     if optimizer is None and folded not in _ONE_BIT:
-        draft.lose(
-            f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam"
-        )
+        draft.lose(f"optimizer.type = {name}", "unsupported optimizer, modelled as Adam")
     draft.set("training.optimizer", optimizer or "adam")
     if folded in _ONE_BIT:
         draft.set(
@@ -327,9 +320,7 @@ def _read_batch(content: Mapping[str, Any], said: Place, draft: Draft) -> set[st
     if whole == micro * rounds * replicas > 0 and not any(said):
         said = Place(likely.nodes, likely.per_node if likely.nodes == 1 else 0)
     nodes = draft.number("cluster.nodes", said.nodes or likely.nodes)
-    per_node = draft.number(
-        "cluster.devices_per_node", said.per_node or likely.per_node
-    )
+    per_node = draft.number("cluster.devices_per_node", said.per_node or likely.per_node)
     replicas = max(1, nodes * per_node // replica)
     draft.set("batch.micro", micro or None)
     usual = max(1, whole // (replicas * (rounds or 1)))

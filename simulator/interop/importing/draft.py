@@ -10,21 +10,11 @@ from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.interop.importing.numbers import integer
 from rehearsal.simulator.planning.text.dumping import to_toml, toml_comment, toml_value
 
-_TABLES = (
-    "model",
-    "batch",
-    "parallelism",
-    "training",
-    "synchronization",
-    "cluster",
-    "run",
-)
+_TABLES = ("model", "batch", "parallelism", "training", "synchronization", "cluster", "run")
 _GUESS = "assumed"
 
 CONVERGENCE = "affects convergence, not step time"
-DATA_LOADING = (
-    "data loading is assumed not to stall training (to limit it, set cluster.read_rate)"
-)
+DATA_LOADING = "data loading is assumed not to stall training (to limit it, set cluster.read_rate)"
 OUTSIDE_STEP = "outside the training step (logging, checkpoints, evaluation, profiling)"
 LAUNCHER = "launcher, rendezvous and initialization options"
 NEGLIGIBLE = "negligible effect on step time"
@@ -130,8 +120,7 @@ class Draft:
             if self.is_guess(key)
         )
         losses = (
-            f"{', '.join(lines)}: {reason}"
-            for reason, lines in _by_reason(self.lost).items()
+            f"{', '.join(lines)}: {reason}" for reason, lines in _by_reason(self.lost).items()
         )
         # Comments have no control characters, which a terminal would interpret.
         return tuple(toml_comment(line)[2:] for line in (*guesses, *losses))

@@ -7,13 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from rehearsal.simulator.errors import PlanError
-from rehearsal.simulator.interop.importing.kinds import (
-    Document,
-    Kind,
-    load,
-    parsed,
-    refused,
-)
+from rehearsal.simulator.interop.importing.kinds import Document, Kind, load, parsed, refused
 from rehearsal.simulator.interop.importing.shell.expansion import known_part, readable
 
 CONFIG_SUFFIXES = (".json", ".yaml", ".yml", ".toml")

@@ -20,9 +20,7 @@ from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.text.overrides import parse_override
 
 _NEVER_LEFT_OUT = ("model.", "batch.", "cluster.")
-_DEGREES = {
-    f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")
-}
+_DEGREES = {f"parallelism.{name}" for name in ("tensor", "pipeline", "context", "expert")}
 _MOST_CHANGES = 12
 
 
@@ -115,9 +113,7 @@ def _settled(draft: Draft) -> tuple[Fault, ...]:
         if not refused:
             return faults
         fault = next(f for f in faults if refused[0] in {f.key, *f.involves})
-        draft.drop(
-            refused[0], f"removed because the plan would be invalid ({fault.problem})"
-        )
+        draft.drop(refused[0], f"removed because the plan would be invalid ({fault.problem})")
     return _faults(draft.mapping())
 
 

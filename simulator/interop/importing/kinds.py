@@ -15,17 +15,13 @@ from rehearsal.simulator.interop.importing.megatron.log import log_head
 from rehearsal.simulator.interop.importing.yaml_files import read_yaml
 from rehearsal.simulator.planning.text.files import read_text
 
-Kind = Literal[
-    "script", "log", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"
-]
+Kind = Literal["script", "log", "torchtitan", "deepspeed", "accelerate", "fine-tuning", "fsdp"]
 KNOWN = (
     "`simulate import` reads launch scripts of Megatron-LM and Hugging Face Trainer,"
     " Megatron-LM logs, and configs of DeepSpeed, torchtitan, accelerate, Axolotl,"
     " LLaMA-Factory and torchtune"
 )
-_PYTHON = re.compile(
-    r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE
-)
+_PYTHON = re.compile(r"^(from [\w.]+ import|import \w+|def \w+\(|class \w+|@\w+)", re.MULTILINE)
 _YAML = re.compile(r"---|[\w.-]+:(\s|$)")
 _NO_VALUE = re.compile(
     r'("(?:[^"\\]|\\.)*")|//[^\n]*|,(?=\s*[}\]])'
@@ -44,13 +40,7 @@ _KEYS: Mapping[Kind, set[str]] = {
     },
 }
 """Top-level keys that identify a format."""
-_DEEPSPEED_JSON = {
-    "gradient_accumulation_steps",
-    "fp16",
-    "bf16",
-    "optimizer",
-    "pipeline",
-}
+_DEEPSPEED_JSON = {"gradient_accumulation_steps", "fp16", "bf16", "optimizer", "pipeline"}
 
 
 class Document(NamedTuple):
@@ -107,9 +97,7 @@ def parsed(text: str, path: Path, kind: Kind | None = None) -> Document:
     if tables is None:
         return Document("script", path, text, {})
     if {"model", "batch", "cluster"} <= tables.keys():
-        raise refused(
-            path, "is already a Rehearsal plan", f"run `simulate {path}` to predict it"
-        )
+        raise refused(path, "is already a Rehearsal plan", f"run `simulate {path}` to predict it")
     if not {"training", "job", "parallelism"} & tables.keys():
         raise refused(path, "is TOML, but not a torchtitan config", KNOWN)
     return Document("torchtitan", path, text, tables)
@@ -134,9 +122,7 @@ def _kind_of(content: Mapping[str, Any], path: Path, *, is_json: bool) -> Kind:
             return kind
     if {"model_type", "architectures"} & content.keys():
         remedy = f'use it in a plan\'s [model] table as file = "{path.name}"'
-        raise refused(
-            path, "is a Hugging Face model config, not a training config", remedy
-        )
+        raise refused(path, "is a Hugging Face model config, not a training config", remedy)
     if any(key.startswith("fsdp_") for key in content):
         return "fsdp"
     if not is_json:

@@ -13,11 +13,7 @@ from rehearsal.simulator.interop.importing.kinds import Document, refused
 from rehearsal.simulator.interop.importing.machine import Place
 from rehearsal.simulator.interop.importing.megatron.options import Options
 from rehearsal.simulator.interop.importing.numbers import integer
-from rehearsal.simulator.interop.importing.shell.expansion import (
-    TooLong,
-    arguments,
-    is_unknown,
-)
+from rehearsal.simulator.interop.importing.shell.expansion import TooLong, arguments, is_unknown
 from rehearsal.simulator.interop.importing.shell.script import Reading, read_script
 from rehearsal.simulator.interop.importing.slurm import Allocation, allocation
 
@@ -37,15 +33,7 @@ _NO_TRAINING = {
     *("echo", "printf", "cat", "cp", "mv", "rm", "mkdir", "sed", "tee", "ls", "grep"),
     *("pip", "pip3", "conda", "git", "wget", "curl", "envsubst", "cd", "touch", "ln"),
 }
-_OTHER_VERBS = {
-    "export",
-    "chat",
-    "eval",
-    "infer",
-    "preprocess",
-    "download",
-    "merge-lora",
-}
+_OTHER_VERBS = {"export", "chat", "eval", "infer", "preprocess", "download", "merge-lora"}
 _PROCESSES = ("nproc-per-node", "num-gpus", "nproc")
 _OVERRIDE = re.compile(r"([a-z_][\w.]*)=(.*)", re.DOTALL)
 _CONFIG_OPTIONS = {"config", "config-file", "job.config-file", "config-path", "cfg"}
@@ -85,10 +73,7 @@ class Launch(NamedTuple):
 
 
 def read_launch(
-    script: Document,
-    words: Sequence[str],
-    sourced: Callable[[str], str | None],
-    draft: Draft,
+    script: Document, words: Sequence[str], sourced: Callable[[str], str | None], draft: Draft
 ) -> Launch:
     """Find the training command of a script, without running anything.
 
@@ -154,9 +139,7 @@ def launched_on(launch: Launch, draft: Draft, config: Place | None = None) -> Pl
     if not nodes and not is_node_count_open and not slurm.nodes and per_node:
         nodes = 1  # the default of every launcher
     nodes = nodes or slurm.nodes
-    visible = _listed(
-        options.text("gpu-ids") or launch.environment.get("CUDA_VISIBLE_DEVICES", "")
-    )
+    visible = _listed(options.text("gpu-ids") or launch.environment.get("CUDA_VISIBLE_DEVICES", ""))
     has_ranks = not launchers and slurm.tasks_per_node > 1
     offered = slurm.tasks_per_node if has_ranks else visible or slurm.gpus_per_node
     if total and not nodes:
@@ -169,9 +152,7 @@ def launched_on(launch: Launch, draft: Draft, config: Place | None = None) -> Pl
         reason = f"the launcher starts {nodes * per_node} processes, as in the plan"
         draft.lose(f"the script requests {requested} GPUs", reason)
     if slurm.segment and per_node:
-        draft.set(
-            "cluster.nvlink_domain", slurm.segment * per_node, "Slurm's --segment"
-        )
+        draft.set("cluster.nvlink_domain", slurm.segment * per_node, "Slurm's --segment")
     return Place(nodes, per_node)
 
 

@@ -65,8 +65,7 @@ _REASONS: Mapping[str, str] = {
         "the default options of selective activation checkpointing are assumed"
     ),
     **dict.fromkeys(
-        ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"),
-        LAUNCHER,
+        ("rdzv_backend", "rdzv_endpoint", "rdzv_id", "local_ranks_filter", "role"), LAUNCHER
     ),
     **dict.fromkeys(("tee", "node_rank", "master_addr", "master_port"), LAUNCHER),
     "training.gc_freq": OUTSIDE_STEP,
@@ -109,9 +108,7 @@ class _Settings:
         return default
 
 
-def read_torchtitan(
-    tables: Mapping[str, Any], options: Options, said: Place, draft: Draft
-) -> None:
+def read_torchtitan(tables: Mapping[str, Any], options: Options, said: Place, draft: Draft) -> None:
     """Fill in a plan from a config, and the options that override it.
 
     Args:
@@ -139,9 +136,7 @@ def read_torchtitan(
     for key, value in settings.values.items():
         if key in settings.unreadable:
             default = toml_value(settings.unreadable[key])
-            draft.lose(
-                f"{key} = {short(value)}", f"wrong type; the default {default} is used"
-            )
+            draft.lose(f"{key} = {short(value)}", f"wrong type; the default {default} is used")
         elif key not in settings.used:
             reason = _reason(key)
             is_lost = reason == UNRECOGNIZED and value not in (False, [], "")
@@ -157,8 +152,7 @@ def _read_library(settings: _Settings, draft: Draft) -> None:
     optimizer = settings.at("optimizer.name", "AdamW")
     if optimizer.lower() not in {"adam", "adamw"}:
         draft.lose(
-            f"optimizer.name = {short(optimizer)}",
-            "unsupported optimizer, modelled as Adam",
+            f"optimizer.name = {short(optimizer)}", "unsupported optimizer, modelled as Adam"
         )
     if settings.of("training.offload", default=False):
         draft.set("training.offload_parameters", True)
@@ -209,9 +203,7 @@ def _read_degrees(settings: _Settings, draft: Draft) -> None:
         draft.set("parallelism.async_tensor", True)
     if settings.of("parallelism.reshard", "default") == "never":
         draft.set("parallelism.reshard", False)
-    method = plan_value(
-        TORCH_CONTEXT, settings.of("parallelism.context_method", "allgather")
-    )
+    method = plan_value(TORCH_CONTEXT, settings.of("parallelism.context_method", "allgather"))
     if method == "all-gather" and draft.number("parallelism.context") > 1:
         draft.set("parallelism.context_method", "all-gather")
 
@@ -273,9 +265,7 @@ def _read_batch(settings: _Settings, draft: Draft, said: Place) -> None:
     elif devices % (inner * replicated):
         devices = 0
     if not devices:
-        devices = (
-            inner * replicated * max(1, (per_node or _PER_NODE) // (inner * replicated))
-        )
+        devices = inner * replicated * max(1, (per_node or _PER_NODE) // (inner * replicated))
     replicas = max(1, devices // inner)
     # FSDP shards over the context-parallel ranks too.
     group = max(1, replicas // replicated) * draft.number("parallelism.context")
@@ -296,9 +286,7 @@ def _read_batch(settings: _Settings, draft: Draft, said: Place) -> None:
     draft.set(
         "batch.global",
         plan,
-        ""
-        if whole > 0
-        else f"local batch size {local}{accumulated} x data-parallel size",
+        "" if whole > 0 else f"local batch size {local}{accumulated} x data-parallel size",
     )
     draft.is_batch_local = whole <= 0
     place(draft, said, [Place.of(devices, per_node)])

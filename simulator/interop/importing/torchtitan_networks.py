@@ -6,12 +6,7 @@ from rehearsal.models import catalogue
 from rehearsal.models.repositories import resembled_name
 from rehearsal.simulator.interop.importing.draft import DENSE_LAYERS_FIRST, Draft
 from rehearsal.simulator.interop.importing.settings import short
-from rehearsal.simulator.interop.torchtitan_models import (
-    DEBUG,
-    DEBUG_MOE,
-    PUBLISHED,
-    SHAPES,
-)
+from rehearsal.simulator.interop.torchtitan_models import DEBUG, DEBUG_MOE, PUBLISHED, SHAPES
 
 _DEBUG = {
     **dict.fromkeys(("llama2", "llama3", "qwen3"), DEBUG),

@@ -26,13 +26,7 @@ def read_yaml(text: str, source: str) -> Any:
         mark = error.problem_mark
         line, column = (mark.line + 1, mark.column + 1) if mark else (1, 1)
         fault = Fault("file", f"is not valid YAML: {error.problem}", "", line, column)
-    except (
-        yaml.YAMLError,
-        ValueError,
-        TypeError,
-        LookupError,
-        AttributeError,
-    ) as error:
+    except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError) as error:
         # The constructors of tagged scalars raise Python's own errors.
         reason = str(error).partition("\n")[0]
         fault = Fault("file", f"cannot be read as YAML: {reason}", "", 1, 1)

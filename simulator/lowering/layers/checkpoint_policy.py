@@ -82,9 +82,7 @@ def repeated_operators(
             yield step.operator, step.share
 
 
-def repeated_modules(
-    layer: Layer, share: Share, *, stops: bool
-) -> list[tuple[Operator, Share]]:
+def repeated_modules(layer: Layer, share: Share, *, stops: bool) -> list[tuple[Operator, Share]]:
     """Operators that selective recomputation runs again, in forward order.
 
     Args:
@@ -109,9 +107,7 @@ def _steps(layer: Layer, share: Share, recompute: str) -> Iterator[_Step]:
     if recompute in _BY_NAME:
         kept = _named(layer.operators, has_results=recompute == "feed-forward")
         for place, (operator, operator_share) in enumerate(loaded(layer, share)):
-            has_scores = operator.is_core_attention and not isinstance(
-                operator, FlashAttention
-            )
+            has_scores = operator.is_core_attention and not isinstance(operator, FlashAttention)
             yield _Step(operator, operator_share, place in kept and not has_scores)
         return
     count = 0

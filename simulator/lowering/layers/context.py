@@ -34,17 +34,9 @@ from typing import NamedTuple
 from rehearsal.models.context import Square, ring_squares, whole_square
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.work import Share, Work
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    maximum,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.planning.tables.value_types import ContextMethod
-from rehearsal.simulator.primitives.workload import (
-    Beside,
-    Item,
-    Message,
-    Pattern,
-    Repeat,
-)
+from rehearsal.simulator.primitives.workload import Beside, Item, Message, Pattern, Repeat
 from rehearsal.topologies.units import Bytes
 
 
@@ -103,11 +95,7 @@ def attention_backward(
         attention.backward_over(square_of_others, share),
         attention.summed_gradients(share, is_eager=options.is_eager),
     )
-    works = (
-        (kernel,),
-        (kernel, summed),
-        (attention.backward_over(last, share), summed),
-    )
+    works = ((kernel,), (kernel, summed), (attention.backward_over(last, share), summed))
     return _steps((size, 2 * size, size), works, share)
 
 

@@ -42,10 +42,7 @@ def gathered_in_chunks(message: Message, product: Product, share: Share) -> list
         product: the kernels of a share.
         share: of the device, with all tokens of the product.
     """
-    return [
-        Beside(message, _others(product, share)),
-        *_of_one_chunk(product, share),
-    ]
+    return [Beside(message, _others(product, share)), *_of_one_chunk(product, share)]
 
 
 def scattered_in_chunks(message: Message, product: Product, share: Share) -> list[Item]:
@@ -61,11 +58,7 @@ def scattered_in_chunks(message: Message, product: Product, share: Share) -> lis
     """
     size = message.size * (share.tensor + 1) / share.tensor
     summed = memory_work(f"{message.name} sum", size)
-    return [
-        *_of_one_chunk(product, share),
-        Beside(message, _others(product, share)),
-        summed,
-    ]
+    return [*_of_one_chunk(product, share), Beside(message, _others(product, share)), summed]
 
 
 def _of_one_chunk(product: Product, share: Share) -> tuple[Work, ...]:

@@ -113,9 +113,7 @@ def exchange_backward(exchange: TokenExchange, share: Share) -> list[Item]:
     return [*back, *works, *_summed(exchange, share)]
 
 
-def gradient_sums(
-    gradients: Bytes, of_experts: Bytes, *, has_copies: bool
-) -> tuple[Message, ...]:
+def gradient_sums(gradients: Bytes, of_experts: Bytes, *, has_copies: bool) -> tuple[Message, ...]:
     """Sums of gradients: of the experts only over those that hold them.
 
     Args:
@@ -204,7 +202,5 @@ def _weighed(exchange: TokenExchange, share: Share) -> Iterator[Message]:
         yield _message(exchange, "all-reduce", "tensor", size)
 
 
-def _message(
-    exchange: TokenExchange, pattern: Pattern, axis: Axis, size: Bytes
-) -> Message:
+def _message(exchange: TokenExchange, pattern: Pattern, axis: Axis, size: Bytes) -> Message:
     return Message(f"{exchange.name} {pattern}", pattern, axis, size)

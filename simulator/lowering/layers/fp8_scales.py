@@ -24,9 +24,7 @@ _FORWARD, _BACKWARD = 3, 2
 _SCALE_BYTES = 4
 
 
-def agreed_scales(
-    plan: Plan, stage: Stage
-) -> tuple[tuple[Message, ...], tuple[Message, ...]]:
+def agreed_scales(plan: Plan, stage: Stage) -> tuple[tuple[Message, ...], tuple[Message, ...]]:
     """Messages at the end of a stage's forward and of its backward passes.
 
     Args:

@@ -29,9 +29,7 @@ def gradient_border(operator: Operator, share: Share) -> Message | Repeat | None
     return _exchanges(operator, share, is_backward=True)
 
 
-def _exchanges(
-    operator: Operator, share: Share, *, is_backward: bool
-) -> Message | Repeat | None:
+def _exchanges(operator: Operator, share: Share, *, is_backward: bool) -> Message | Repeat | None:
     if operator.split is not Split.PLACES or share.tensor == 1:
         return None
     if not isinstance(operator, LocallyConnected | Elementwise):

@@ -21,11 +21,7 @@ from rehearsal.models.work import Share
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.passes import Passes
 from rehearsal.simulator.lowering.layers.saved_activations import saved_activation_bytes
-from rehearsal.simulator.lowering.stages import (
-    expert_parameters,
-    frozen_weights,
-    layer_parameters,
-)
+from rehearsal.simulator.lowering.stages import expert_parameters, frozen_weights, layer_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.workload import HostTask, Item
@@ -45,10 +41,7 @@ def with_host_copies(plan: Plan, layer: Layer, share: Share, passes: Passes) -> 
         passes,
         forward=(*passes.forward, there),
         backward=(*passes.backward, back),
-        backward_input=(
-            *passes.backward_input,
-            replace(back, overlapped=passes.backward_input),
-        ),
+        backward_input=(*passes.backward_input, replace(back, overlapped=passes.backward_input)),
         parts=(*passes.parts, ((back,), ())),
     )
 

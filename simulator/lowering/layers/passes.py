@@ -31,24 +31,13 @@ from rehearsal.simulator.lowering.layers.checkpoint_policy import (
     repeated_modules,
     repeated_operators,
 )
-from rehearsal.simulator.lowering.layers.context import (
-    attention_backward,
-    attention_forward,
-)
+from rehearsal.simulator.lowering.layers.context import attention_backward, attention_forward
 from rehearsal.simulator.lowering.layers.dtensor import dtensor_backward, gathered
 from rehearsal.simulator.lowering.layers.early_stop import read_again
-from rehearsal.simulator.lowering.layers.experts import (
-    exchange_backward,
-    exchange_forward,
-    loaded,
-)
+from rehearsal.simulator.lowering.layers.experts import exchange_backward, exchange_forward, loaded
 from rehearsal.simulator.lowering.layers.halo_exchange import border, gradient_border
 from rehearsal.simulator.lowering.layers.options import PLAIN, PassOptions
-from rehearsal.simulator.lowering.layers.shares import (
-    input_bytes,
-    tokens_gathered,
-    tokens_returned,
-)
+from rehearsal.simulator.lowering.layers.shares import input_bytes, tokens_gathered, tokens_returned
 from rehearsal.simulator.lowering.layers.tensor_split import (
     gather_received,
     gathering,
@@ -109,8 +98,7 @@ def _passes(
 ) -> Passes:
     operators = tuple(loaded(layer, share))
     by_operator = [
-        _forward(operator, layer, operator_share, options)
-        for operator, operator_share in operators
+        _forward(operator, layer, operator_share, options) for operator, operator_share in operators
     ]
     gathered = tokens_gathered(layer, share)
     forward = (*gathered, *chain.from_iterable(by_operator))
@@ -135,17 +123,11 @@ def _passes(
     backward += returned
     inputs += returned
     gradients.append((returned, ()))
-    return Passes(
-        forward, tuple(backward), tuple(inputs), tuple(weights), tuple(gradients)
-    )
+    return Passes(forward, tuple(backward), tuple(inputs), tuple(weights), tuple(gradients))
 
 
 def _repeated(
-    layer: Layer,
-    share: Share,
-    recompute: Recompute,
-    whole: tuple[Item, ...],
-    options: PassOptions,
+    layer: Layer, share: Share, recompute: Recompute, whole: tuple[Item, ...], options: PassOptions
 ) -> tuple[Item, ...]:
     """Recomputation before a layer's backward; `whole` where full."""
     if layer.role != "block" or recompute == "none":
@@ -161,9 +143,7 @@ def _repeated(
         return (Repeat(tuple(items), 1, "forward"),)
     forward = (
         _forward(operator, layer, operator_share, options)
-        for operator, operator_share in repeated_modules(
-            layer, share, stops=options.stops
-        )
+        for operator, operator_share in repeated_modules(layer, share, stops=options.stops)
     )
     return (Repeat(tuple(chain.from_iterable(forward)), 1, "forward"),)
 
@@ -194,9 +174,7 @@ def _again(operator: Operator, share: Share) -> list[Item]:
     return items
 
 
-def _forward(
-    operator: Operator, layer: Layer, share: Share, options: PassOptions
-) -> list[Item]:
+def _forward(operator: Operator, layer: Layer, share: Share, options: PassOptions) -> list[Item]:
     if isinstance(operator, TokenExchange):
         return exchange_forward(operator, share)
     if isinstance(operator, VectorExchange):
@@ -229,11 +207,7 @@ def _in_a_row(
     """Both parts in a row; a sum at the end of the first beside the second."""
     inputs, weights = parts
     last = inputs[-1] if inputs else None
-    if (
-        options.is_beside
-        and operator.split is Split.COLUMN
-        and isinstance(last, Message)
-    ):
+    if options.is_beside and operator.split is Split.COLUMN and isinstance(last, Message):
         return [*inputs[:-1], Beside(last, weights)]
     return [*inputs, *weights]
 
@@ -269,9 +243,7 @@ def _gradient_parts(
     return [*gradient, returned] if returned else [*gradient], weight
 
 
-def _summed(
-    weight: tuple[Work, ...], operator: Operator, share: Share
-) -> tuple[Work, ...]:
+def _summed(weight: tuple[Work, ...], operator: Operator, share: Share) -> tuple[Work, ...]:
     """Kernels of a fresh gradient and of adding it to the sum so far.
 
     Where products add, they read and write the sum and no fresh gradient.
@@ -281,8 +253,7 @@ def _summed(
     count = local_parameters(operator, share.tensor, share.experts.ranks)
     more = (2.0 * share.gradient - share.element) * count
     return tuple(
-        replace(work, size=work.size + more) if work.kind in _PRODUCTS else work
-        for work in weight
+        replace(work, size=work.size + more) if work.kind in _PRODUCTS else work for work in weight
     )
 
 

@@ -21,9 +21,7 @@ from rehearsal.models.model import Layer
 from rehearsal.models.operators import Linear, Operator, Split
 from rehearsal.models.recomputed_modules import selection
 from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.layers.checkpoint_policy import (
-    kept_by_operators,
-)
+from rehearsal.simulator.lowering.layers.checkpoint_policy import kept_by_operators
 from rehearsal.simulator.lowering.layers.experts import loaded
 from rehearsal.simulator.lowering.layers.shares import input_bytes
 from rehearsal.simulator.planning.tables.value_types import BY_OPERATORS

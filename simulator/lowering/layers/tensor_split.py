@@ -25,10 +25,7 @@ from __future__ import annotations
 
 from rehearsal.models.operators import Embedding, Linear, Operator, Split
 from rehearsal.models.work import Share
-from rehearsal.simulator.lowering.layers.decomposed import (
-    gathered_in_chunks,
-    scattered_in_chunks,
-)
+from rehearsal.simulator.lowering.layers.decomposed import gathered_in_chunks, scattered_in_chunks
 from rehearsal.simulator.lowering.layers.dtensor import gathered, narrowed, scattered
 from rehearsal.simulator.lowering.layers.options import PassOptions
 from rehearsal.simulator.primitives.workload import Beside, Item, Message, Pattern
@@ -100,9 +97,7 @@ def split_backward_input(
     return [*gathered(message, share, options), *gradient]
 
 
-def _column_backward_input(
-    operator: Linear, share: Share, options: PassOptions
-) -> list[Item]:
+def _column_backward_input(operator: Linear, share: Share, options: PassOptions) -> list[Item]:
     if not operator.needs_input_gradient:
         return []
     gradient, size = operator.backward_input(share), _input_bytes(operator, share)

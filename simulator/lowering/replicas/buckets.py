@@ -50,9 +50,7 @@ class Bucket(NamedTuple):
     of_experts: Bytes
 
 
-def buckets(
-    plan: Plan, layers: Sequence[Layer], *, has_copy: bool
-) -> list[tuple[Bucket, ...]]:
+def buckets(plan: Plan, layers: Sequence[Layer], *, has_copy: bool) -> list[tuple[Bucket, ...]]:
     """Buckets that each layer closes.
 
     Args:
@@ -66,9 +64,7 @@ def buckets(
     counted = element_bytes(kept) if is_torch else sent
     closed: list[tuple[Bucket, ...]] = []
     filled, of_experts = 0.0, 0.0
-    parts = {
-        layer: list(_parts(plan, layer, has_copy=has_copy)) for layer in set(layers)
-    }
+    parts = {layer: list(_parts(plan, layer, has_copy=has_copy)) for layer in set(layers)}
     for layer in layers:
         own: list[Bucket] = []
         for part, experts in parts[layer]:
@@ -109,9 +105,7 @@ def all_gradients(plan: Plan, stages: tuple[LoweredStage, ...]) -> Bucket:
     )
 
 
-def _parts(
-    plan: Plan, layer: Layer, *, has_copy: bool
-) -> Iterator[tuple[Count, Count]]:
+def _parts(plan: Plan, layer: Layer, *, has_copy: bool) -> Iterator[tuple[Count, Count]]:
     """Indivisible groups: parameters, and those of experts among them [1]."""
     mesh = plan.parallelism
     degrees = mesh.tensor, layer_settings(mesh, layer).expert

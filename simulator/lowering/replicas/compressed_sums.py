@@ -40,11 +40,7 @@ from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.states import States
 from rehearsal.simulator.lowering.replicas.visited_passes import Visits
 from rehearsal.simulator.lowering.replicas.whole_passes import WholePasses
-from rehearsal.simulator.lowering.stage_work import (
-    LoweredStage,
-    copies_tied_table,
-    stages_of,
-)
+from rehearsal.simulator.lowering.stage_work import LoweredStage, copies_tied_table, stages_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action, Row
 from rehearsal.simulator.primitives.workload import Body, Item
@@ -192,12 +188,7 @@ class CompressedPasses(NamedTuple):
         return ((name, self.whole.rank, len(self.rounds) - 1),)
 
     def emit(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit a pass, and behind the last one the rounds."""
         self.whole.emit(emitter, action, after, waits=waits)

@@ -101,9 +101,7 @@ def error_copies(keys: SynchronizationSection, ranks: Count) -> Count:
     return 1 + 1 / ranks if keys.compression == "one-bit" and ranks > 1 else 1.0
 
 
-def rounds(
-    keys: SynchronizationSection, gradients: Gradients, ranks: Count
-) -> tuple[Round, ...]:
+def rounds(keys: SynchronizationSection, gradients: Gradients, ranks: Count) -> tuple[Round, ...]:
     """Exchange of some gradients; the last round restores them and sends nothing.
 
     Args:
@@ -131,9 +129,7 @@ def rounds(
             added = 2 * size if keys.compression == "sign" else 0.0
             chosen = keys.compression_share * 2 * size if not added else 0.0
             adding = ranks * (sent + added + chosen)
-            restored = memory_work(
-                "decompress and sum", size + adding, launches=1 + ranks
-            )
+            restored = memory_work("decompress and sum", size + adding, launches=1 + ranks)
             gathered = _message("compressed gradients", "all-gather", ranks * sent)
             return Round(first, (gathered,)), Round((restored,))
     restored = memory_work("gradient decompression", sent + size)
@@ -198,9 +194,7 @@ def compressing(keys: SynchronizationSection, gradients: Gradients) -> tuple[Wor
     return added, signs, memory_work("error update", 2 * size)
 
 
-def layer_matrices(
-    layer: Layer, tensor: Count, *, is_tied_copy: bool
-) -> Iterator[Matrix]:
+def layer_matrices(layer: Layer, tensor: Count, *, is_tied_copy: bool) -> Iterator[Matrix]:
     """Weights of a layer on one tensor rank as matrices; dimension 0 has the rows.
 
     Args:
@@ -252,10 +246,7 @@ def _by_factors(gradients: Gradients, rank: int) -> tuple[Round, ...]:
             (memory_work("error feedback", 3 * size), product),
             (_message("PowerSGD P", "all-reduce", left), *apart),
         ),
-        Round(
-            (made_orthogonal, product),
-            (_message("PowerSGD Q", "all-reduce", right),),
-        ),
+        Round((made_orthogonal, product), (_message("PowerSGD Q", "all-reduce", right),)),
         Round((product, memory_work("error update", 3 * whole, launches=len(ranked)))),
     )
 

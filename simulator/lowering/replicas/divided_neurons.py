@@ -41,21 +41,10 @@ from rehearsal.simulator.lowering.emitter import Draft, Emitter
 from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.layers.passes import accumulation
 from rehearsal.simulator.lowering.replicas.states import plan_traffic
-from rehearsal.simulator.planning.layer_settings import (
-    layers_by_neurons,
-    portion_rule,
-    product_of,
-)
+from rehearsal.simulator.planning.layer_settings import layers_by_neurons, portion_rule, product_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Action
-from rehearsal.simulator.primitives.workload import (
-    Body,
-    HostTask,
-    Item,
-    Message,
-    Pattern,
-    Repeat,
-)
+from rehearsal.simulator.primitives.workload import Body, HostTask, Item, Message, Pattern, Repeat
 from rehearsal.topologies.units import Bytes, Count
 
 _ARRIVE: dict[str, Pattern] = {
@@ -152,9 +141,7 @@ def before_portions(model: Model, portions: Portions | None) -> Model:
     return replace(model, layers=model.layers[: -len(portions.layers)])
 
 
-def emit_portions(
-    emitter: Emitter, portions: Portions, after: Action, rank: int
-) -> None:
+def emit_portions(emitter: Emitter, portions: Portions, after: Action, rank: int) -> None:
     """Emit the portions that follow a forward pass; each arrives while one is used."""
     _emit_arrival(emitter, portions, after, rank, 0)
     for number in range(portions.count):

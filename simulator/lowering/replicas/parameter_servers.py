@@ -109,9 +109,7 @@ class ParameterServers(WholeReplicas):
         MXNet). The servers of real runs do.
         """
         plan = self.plan
-        adding = replicas_on_node(
-            plan.parallelism, plan.cluster, plan.parallelism.replicas
-        )
+        adding = replicas_on_node(plan.parallelism, plan.cluster, plan.parallelism.replicas)
         is_on_hosts = plan.synchronization.sum_on == "host" and adding > 1
         is_torch = plan.training.framework == "torch"
         return is_on_hosts and is_pushed_away(plan) and not is_torch
@@ -209,12 +207,7 @@ class PulledPasses(NamedTuple):
         return self.whole.last_sums
 
     def emit(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit a pass, and all pulls before the first."""
         if action not in self.pulled:
@@ -258,9 +251,7 @@ class PulledPasses(NamedTuple):
         element = element_bytes(plan.training.precision)
         tensor, has_copy = plan.parallelism.tensor, copies_tied_table(plan)
         segments: list[tuple[list[Item], Bytes]] = [([*lowered.before_forward], 0.0)]
-        for (passes, count), (layer, _) in zip(
-            lowered.passes, lowered.stage.runs(), strict=True
-        ):
+        for (passes, count), (layer, _) in zip(lowered.passes, lowered.stage.runs(), strict=True):
             parameters = layer_parameters(layer, tensor, is_tied_copy=has_copy)
             for _ in range(count):
                 items, size = segments.pop()

@@ -21,16 +21,10 @@ from typing import TYPE_CHECKING, Protocol
 from rehearsal.simulator.lowering.emitter import Emitter
 from rehearsal.simulator.lowering.pipeline import Passes, Step
 from rehearsal.simulator.lowering.replicas.all_reduce import AllReduce
-from rehearsal.simulator.lowering.replicas.compressed_sums import (
-    CompressedSums,
-    is_compressed,
-)
+from rehearsal.simulator.lowering.replicas.compressed_sums import CompressedSums, is_compressed
 from rehearsal.simulator.lowering.replicas.divided_states import DividedStates
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
-from rehearsal.simulator.lowering.replicas.parameter_servers import (
-    ParameterServers,
-    is_served,
-)
+from rehearsal.simulator.lowering.replicas.parameter_servers import ParameterServers, is_served
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
 from rehearsal.simulator.lowering.replicas.state_owners import StateOwners, has_owners
 from rehearsal.simulator.lowering.replicas.states import States

@@ -30,11 +30,7 @@ from rehearsal.simulator.lowering.replicas.sharding.holding import (
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.states import States, kept_precision
 from rehearsal.simulator.lowering.replicas.visited_passes import Visits
-from rehearsal.simulator.lowering.stage_work import (
-    LoweredStage,
-    copies_tied_table,
-    stages_of,
-)
+from rehearsal.simulator.lowering.stage_work import LoweredStage, copies_tied_table, stages_of
 from rehearsal.simulator.lowering.stages import local_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan

@@ -46,9 +46,7 @@ def kept_precision(plan: Plan) -> str:
     training, rule = plan.training, sharding_of(plan)
     is_divided = rule is not None and rule.stage == 3
     # The shards are the fp32 master copy, unless there is none or the host has it.
-    is_master = (
-        is_divided and training.master_weights and not training.has_cpu_optimizer
-    )
+    is_master = is_divided and training.master_weights and not training.has_cpu_optimizer
     usual = "fp32" if is_master else training.precision
     return training.parameter_precision or usual
 
@@ -83,10 +81,7 @@ def whole_states(plan: Plan, *, replicas: int | None = None) -> States:
         0 if offloads_gradients(plan) else gradients,
         on_device
         * optimizer_bytes(
-            training.optimizer,
-            kept,
-            training.history,
-            has_master=training.master_weights,
+            training.optimizer, kept, training.history, has_master=training.master_weights
         ),
     )
 
@@ -154,9 +149,7 @@ def frozen_shard(plan: Plan, layer: Layer) -> Bytes:
         element = element_bytes(kept_precision(plan))
     settings, rule = layer_settings(mesh, layer), sharding_of(plan)
     has_copy = set(mesh.placement[0]) != set(mesh.placement[-1])
-    whole, experts = frozen_weights(
-        layer, mesh.tensor, settings.expert, element, has_tied=has_copy
-    )
+    whole, experts = frozen_weights(layer, mesh.tensor, settings.expert, element, has_tied=has_copy)
     if rule is None or settings.zero < 3:
         return whole
     return (whole - experts) / rule.shards + experts / rule.expert_shards
@@ -195,9 +188,5 @@ def plan_traffic(plan: Plan) -> Bytes:
     training = plan.training
     kept, gradient = kept_precision(plan), training.gradient_precision
     return optimizer_traffic(
-        training.optimizer,
-        kept,
-        gradient,
-        training.history,
-        has_master=training.master_weights,
+        training.optimizer, kept, gradient, training.history, has_master=training.master_weights
     )

@@ -14,11 +14,7 @@ from rehearsal.simulator.lowering.pipeline import Step
 from rehearsal.simulator.lowering.replicas.held_parameters import Held, added
 from rehearsal.simulator.lowering.replicas.orthogonalisation import orthogonalisation
 from rehearsal.simulator.lowering.replicas.scheme import Scheme
-from rehearsal.simulator.lowering.replicas.states import (
-    held_by_zero,
-    host_update,
-    plan_traffic,
-)
+from rehearsal.simulator.lowering.replicas.states import held_by_zero, host_update, plan_traffic
 from rehearsal.simulator.lowering.replicas.tables import table_updates
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
@@ -29,22 +25,12 @@ from rehearsal.simulator.lowering.stage_work import (
 from rehearsal.simulator.lowering.stages import replicated_parameters, tied_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.primitives.workload import (
-    Body,
-    HostTask,
-    Item,
-    Measured,
-    Message,
-)
+from rehearsal.simulator.primitives.workload import Body, HostTask, Item, Measured, Message
 from rehearsal.topologies.units import Bytes
 
 
 def emit_gradient_sync(
-    emitter: Emitter,
-    scheme: Scheme,
-    step: Step,
-    rank: int,
-    summed: tuple[Hashable, ...],
+    emitter: Emitter, scheme: Scheme, step: Step, rank: int, summed: tuple[Hashable, ...]
 ) -> None:
     """Emit what follows a rank's last backward: gradient sums that did not overlap.
 
@@ -64,19 +50,14 @@ def emit_gradient_sync(
     emitter.emit(("gradients", rank), Draft("gradients", (rank,), "data", body, after))
 
 
-def _late_sums(
-    scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]
-) -> tuple[Item, ...]:
+def _late_sums(scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]) -> tuple[Item, ...]:
     """Messages of a rank with some stages after its last backward."""
     parallelism = plan.parallelism
     items: list[Item] = []
     is_summed = scheme.updates_on_devices  # else servers add what tensor ranks have
     if parallelism.sequence and plan.training.framework == "megatron" and is_summed:
         replicated = added(
-            (
-                layer_settings(parallelism, layer).zero,
-                Held(count * replicated_parameters(layer)),
-            )
+            (layer_settings(parallelism, layer).zero, Held(count * replicated_parameters(layer)))
             for layer, count in Counter(chain(*layers_of(mine))).items()
         )
         size = _reduced_bytes(scheme, plan, replicated)
@@ -92,9 +73,7 @@ def emit_copies(emitter: Emitter, scheme: Scheme, step: Step) -> None:
         held = held_by_zero(stages_of(step.stages, first))
         size = _reduced_bytes(scheme, step.plan, held)
         message = Message("copies", "all-reduce", "pipeline", size, (first, second))
-        body = Body(
-            f"tied weights of ranks {first} and {second}", "message", (message,)
-        )
+        body = Body(f"tied weights of ranks {first} and {second}", "message", (message,))
         after = tuple(("gradients", rank) for rank in pair)
         emitter.emit(("copies", pair), Draft("copies", pair, "data", body, after))
         emitter.between_ranks.append(("copies", pair))
@@ -114,9 +93,7 @@ def emit_tied_embedding(
         return
     size = _reduced_bytes(scheme, plan, tied)
     body = Body(
-        "tied embedding",
-        "message",
-        (Message("tied embedding", "all-reduce", "embedding", size),),
+        "tied embedding", "message", (Message("tied embedding", "all-reduce", "embedding", size),)
     )
     ends = (0, plan.parallelism.pipeline - 1)
     after = tuple(("gradients", rank) for rank in ends)
@@ -128,8 +105,7 @@ def _reduced_bytes(scheme: Scheme, plan: Plan, held: Mapping[int, Held]) -> Byte
     """Size of a device's part of some parameters' summed gradients [B]."""
     element = element_bytes(plan.training.gradient_precision)
     return sum(
-        element * own.parameters / scheme.gradient_shards(zero)
-        for zero, own in held.items()
+        element * own.parameters / scheme.gradient_shards(zero) for zero, own in held.items()
     )
 
 
@@ -155,9 +131,7 @@ def emit_gradient_norm(emitter: Emitter, scheme: Scheme, plan: Plan) -> None:
 def _emit_norm_of_parts(emitter: Emitter, rank: int) -> Hashable:
     """Emit the norm of a rank's gradients over the ranks that have parts of them."""
     message = Message("gradient norm", "all-reduce", "shard", NORM_BYTES)
-    body = emitter.body(
-        "sharded gradient norm", "sharded gradient norm", "message", message
-    )
+    body = emitter.body("sharded gradient norm", "sharded gradient norm", "message", message)
     key, after = ("sharded gradient norm", rank), _before_optimizer(emitter, rank)
     emitter.emit(key, Draft("sharded gradient norm", (rank,), "compute", body, after))
     return key
@@ -181,10 +155,7 @@ def emit_optimizers(
     """
     for rank in range(plan.parallelism.pipeline):
         mine = stages_of(stages, rank)
-        key, make = (
-            ("optimizer", layers_of(mine)),
-            partial(_optimizer, scheme, plan, mine),
-        )
+        key, make = (("optimizer", layers_of(mine)), partial(_optimizer, scheme, plan, mine))
         body = Body(f"optimizer of rank {rank}", "step", emitter.shared(key, make))
         after = _before_optimizer(emitter, rank)
         draft = Draft("optimizer", (rank,), "compute", body, after, host_waits=True)
@@ -192,9 +163,7 @@ def emit_optimizers(
         scheme.emit_new_parameters(emitter, stages, rank)
 
 
-def _optimizer(
-    scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]
-) -> tuple[Item, ...]:
+def _optimizer(scheme: Scheme, plan: Plan, mine: tuple[LoweredStage, ...]) -> tuple[Item, ...]:
     """A rank's optimizer step: a few passes over parameters and their state."""
     changed = (low.portions for low in mine if low.portions)
     parameters = scheme.updated_parameters(held_by_zero(mine)) - sum(
@@ -204,9 +173,7 @@ def _optimizer(
     items: tuple[Item, ...] = (
         HostTask("step", "step"),
         memory_work(
-            "optimizer",
-            traffic * parameters,
-            function=f"{plan.training.optimizer} optimizer",
+            "optimizer", traffic * parameters, function=f"{plan.training.optimizer} optimizer"
         ),
         *(orthogonalisation(plan, mine) if plan.training.optimizer == "muon" else ()),
     )

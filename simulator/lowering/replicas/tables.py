@@ -70,9 +70,7 @@ def table_states(plan: Plan, stages: Iterable[Stage]) -> States:
     if not tables:
         return States(0, 0, 0)
     numbers = sum(table.parameters for table in tables)
-    gradients = sum(
-        _looked_up(plan, table) * (_ELEMENT * table.width + _INDEX) for table in tables
-    )
+    gradients = sum(_looked_up(plan, table) * (_ELEMENT * table.width + _INDEX) for table in tables)
     states = sum(table.entries * _state_bytes(plan, table) for table in tables)
     return States(_ELEMENT * numbers, gradients, states)
 

@@ -64,9 +64,7 @@ class WholePasses(NamedTuple):
     is_plain: bool
 
     @classmethod
-    def of(
-        cls, step: Step, rank: int, exchange: BucketExchange | None = None
-    ) -> WholePasses:
+    def of(cls, step: Step, rank: int, exchange: BucketExchange | None = None) -> WholePasses:
         """Emitter of a rank's passes."""
         last = step.links.last_gradients(rank) if exchange else ()
         is_plain = not may_recompute_apart(step.plan)
@@ -86,12 +84,7 @@ class WholePasses(NamedTuple):
         return ()
 
     def emit(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit a pass."""
         if self.exchange is not None and action in self.bucketed:
@@ -162,9 +155,7 @@ def _emit_bucketed_backward(
             if works := exchange.bucket_works(bucket):
                 filled = ("compression", action, number)
                 body = Body(f"compression of bucket {number}", "backward", works)
-                emitter.emit(
-                    filled, Draft("compression", ranks, "compute", body, (key,))
-                )
+                emitter.emit(filled, Draft("compression", ranks, "compute", body, (key,)))
             messages = exchange.bucket_messages(bucket)
             body = Body(f"gradients of bucket {number}", "message", messages)
             name = f"bucket {number} of stage {action.stage}"

@@ -25,9 +25,7 @@ def page_of(result: Prediction) -> str:
     """
     found, varied, caveat = variants_of(result)
     title = escape(result.plan.title or result.job.model.name)
-    style, script = (
-        (_FOLDER / f"page.{kind}").read_text("utf-8") for kind in ("css", "js")
-    )
+    style, script = ((_FOLDER / f"page.{kind}").read_text("utf-8") for kind in ("css", "js"))
     body = (
         sections.answer(result),
         sections.run(result),
@@ -54,8 +52,7 @@ def _what_if(varied: Grid) -> str:
     if not varied.sliders:
         return ""
     rows = "".join(
-        f'<tr><th scope="row">{escape(name)}</th><td></td><td></td></tr>'
-        for name in varied.names
+        f'<tr><th scope="row">{escape(name)}</th><td></td><td></td></tr>' for name in varied.names
     )
     inputs = "".join(
         f'<label><span>{escape(spoken(slider.key))}</span><input type="range" min="0" '

@@ -23,12 +23,7 @@ from rehearsal.simulator.prediction.budget.cost import run_cost
 from rehearsal.simulator.prediction.sweeping.measuring import Method
 from rehearsal.simulator.prediction.sweeping.points import Point
 from rehearsal.simulator.prediction.sweeping.predicting import Question
-from rehearsal.topologies.units import (
-    dollars,
-    format_duration,
-    format_memory,
-    format_quantity,
-)
+from rehearsal.topologies.units import dollars, format_duration, format_memory, format_quantity
 
 _LEAST = 2  # values, below which there is nothing to slide
 

@@ -8,14 +8,7 @@ from html import escape
 from math import log
 
 from rehearsal.simulator.output.page.moves import Move, spoken
-from rehearsal.simulator.output.page.parts import (
-    Bar,
-    bars,
-    facts,
-    folded,
-    paragraph,
-    section,
-)
+from rehearsal.simulator.output.page.parts import Bar, bars, facts, folded, paragraph, section
 from rehearsal.simulator.output.reporting.columns import rate
 from rehearsal.simulator.output.reporting.cost import cost_rows, steps_text
 from rehearsal.simulator.output.reporting.notes import plan_notes
@@ -203,9 +196,7 @@ def sensitivity(found: Sequence[Move], caveat: str) -> str:
         if not move.fits:
             values += " (OOM)"
         begin, end = sorted((0.5, end))
-        rows.append(
-            Bar(spoken(move.key), (change,), begin, end, move.change > 0, values)
-        )
+        rows.append(Bar(spoken(move.key), (change,), begin, end, move.change > 0, values))
     if not rows:
         return ""
     said = (

@@ -10,11 +10,7 @@ from rehearsal.simulator.output.page.grid import questions as grid_questions
 from rehearsal.simulator.output.page.moves import Move, moves, questions
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.sweeping.cores import Cores
-from rehearsal.simulator.prediction.sweeping.measuring import (
-    Estimate,
-    Method,
-    measures_of,
-)
+from rehearsal.simulator.prediction.sweeping.measuring import Estimate, Method, measures_of
 from rehearsal.simulator.prediction.sweeping.points import Point, described
 from rehearsal.simulator.prediction.sweeping.predicting import Predictions, Question
 from rehearsal.simulator.process.progress import Progress

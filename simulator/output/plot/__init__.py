@@ -6,11 +6,7 @@ asked for it, and the same result gives the same bytes.
 """
 
 from rehearsal.simulator.output.plot.breakdown import plot_breakdown
-from rehearsal.simulator.output.plot.plan_network import (
-    NoNetwork,
-    check_network,
-    plot_network,
-)
+from rehearsal.simulator.output.plot.plan_network import NoNetwork, check_network, plot_network
 from rehearsal.simulator.output.plot.style import UnknownFormat, check_format
 from rehearsal.simulator.output.plot.timeline import plot_timeline
 

@@ -19,11 +19,7 @@ from rehearsal.simulator.output.plot.style import (
     title_of,
     unit_of,
 )
-from rehearsal.simulator.output.reporting.summary import (
-    fit_text,
-    layout_text,
-    step_time_text,
-)
+from rehearsal.simulator.output.reporting.summary import fit_text, layout_text, step_time_text
 from rehearsal.simulator.output.reporting.terms import MEMORY_NAMES, cluster_noun
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.topologies.units import format_memory, format_quantity, number_in
@@ -43,9 +39,7 @@ _LEAST_LABELLED = 0.07  # of the axis: narrower segments have no room for their 
 _LEAST_SHARE = 5e-4  # of the total: what is less is not seen
 
 
-def plot_breakdown(
-    result: Prediction, path: str | os.PathLike[str] | None = None
-) -> Figure:
+def plot_breakdown(result: Prediction, path: str | os.PathLike[str] | None = None) -> Figure:
     """Plot the step time and memory breakdown, and save it to `path` if given.
 
     Raises:
@@ -126,9 +120,7 @@ def _memory_bar(axes: Axes, result: Prediction) -> None:
     end = max(capacity, result.memory_peak_bytes)
     _draw_bar(axes, _Bar(parts, capacity, unit, format_memory), end=1.04 * end)
     limit = number_in(capacity, unit)
-    axes.axvline(
-        limit, color=INK if fits else ALARM, linestyle=(0, (4, 2)), linewidth=1.2
-    )
+    axes.axvline(limit, color=INK if fits else ALARM, linestyle=(0, (4, 2)), linewidth=1.2)
     if not fits:
         peak = number_in(result.memory_peak_bytes, unit)
         axes.axvspan(limit, peak, color=ALARM, alpha=0.08, linewidth=0)

@@ -89,9 +89,7 @@ def draw(
     return figure
 
 
-def _draw_failed(
-    axes: Axes, network: Network, place: Floats, failed: list[int]
-) -> None:
+def _draw_failed(axes: Axes, network: Network, place: Floats, failed: list[int]) -> None:
     from matplotlib.collections import LineCollection  # noqa: PLC0415
 
     segments = list(_segments(network, place)[failed])
@@ -171,9 +169,7 @@ def _segments(network: Network, place: Floats) -> Floats:
     bend = _BEND * length * forward * normal * _closes(network)[:, None]
     points = np.linspace(0.0, 1.0, _POINTS)[None, :, None]
     straight = begin[:, None] + points * (end - begin)[:, None]
-    curve: Floats = (
-        straight + aside[:, None] - 4 * points * (1 - points) * bend[:, None]
-    )
+    curve: Floats = straight + aside[:, None] - 4 * points * (1 - points) * bend[:, None]
     return curve
 
 
@@ -182,15 +178,12 @@ def _closes(network: Network) -> Booleans:
     if not network.wraps or len(network.shape) not in {2, 3}:
         return np.zeros(network.num_links, bool)
     ends = [
-        np.stack(np.unravel_index(end, network.shape))
-        for end in (network.source, network.target)
+        np.stack(np.unravel_index(end, network.shape)) for end in (network.source, network.target)
     ]
     return np.asarray(np.abs(ends[0] - ends[1]).max(axis=0) > 1)
 
 
-def _draw(
-    axes: Axes, network: Network, place: Floats, loads: Floats | None, label: str
-) -> None:
+def _draw(axes: Axes, network: Network, place: Floats, loads: Floats | None, label: str) -> None:
     from matplotlib import colormaps  # noqa: PLC0415
     from matplotlib.collections import LineCollection  # noqa: PLC0415
 
@@ -228,9 +221,7 @@ def _label_nodes(figure: Figure, axes: Axes, network: Network, place: Floats) ->
     """Label each tier's nodes at the smallest stride at which no labels overlap."""
     figure.draw_without_rendering()  # text extents need the final layout
     figure.set_layout_engine("none")
-    tiers = np.array(
-        _tiers(network) or np.arange(network.num_nodes) >= network.num_hosts
-    )
+    tiers = np.array(_tiers(network) or np.arange(network.num_nodes) >= network.num_hosts)
     taken: list[Bbox] = []
     for tier in np.unique(tiers):
         nodes = np.flatnonzero(tiers == tier)
@@ -239,8 +230,7 @@ def _label_nodes(figure: Figure, axes: Axes, network: Network, place: Floats) ->
             texts = [_label(axes, network, place, node) for node in nodes[::stride]]
             boxes = [text.get_window_extent().padded(_LABEL_GAP) for text in texts]
             if len(texts) == 1 or not any(
-                box.count_overlaps([*taken, *boxes[:number]])
-                for number, box in enumerate(boxes)
+                box.count_overlaps([*taken, *boxes[:number]]) for number, box in enumerate(boxes)
             ):
                 break
             for text in texts:

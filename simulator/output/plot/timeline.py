@@ -16,13 +16,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, PathPatch
 from matplotlib.path import Path
 
-from rehearsal.simulator.output.plot.style import (
-    INK,
-    finished,
-    readable_on,
-    title_of,
-    unit_of,
-)
+from rehearsal.simulator.output.plot.style import INK, finished, readable_on, title_of, unit_of
 from rehearsal.simulator.output.reporting.terms import cluster_noun, counted
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Span
@@ -54,9 +48,7 @@ _LANES = {
 _MIDDLE = 0.29  # of a rank's row: where its name and its passes' numbers stand
 
 
-def plot_timeline(
-    result: Prediction, path: str | os.PathLike[str] | None = None
-) -> Figure:
+def plot_timeline(result: Prediction, path: str | os.PathLike[str] | None = None) -> Figure:
     """Plot the ops of one step by rank and stream, and save it to `path` if given.
 
     Raises:
@@ -114,9 +106,7 @@ def _whole_passes(spans: list[Span]) -> list[Span]:
     return joined
 
 
-def _windows(
-    spans: list[Span], step_time: Seconds
-) -> Iterator[tuple[Seconds, Seconds]]:
+def _windows(spans: list[Span], step_time: Seconds) -> Iterator[tuple[Seconds, Seconds]]:
     """Parts of the step that are drawn: all of it, or its two ends."""
     passes: dict[int, int] = defaultdict(int)
     for span in spans:
@@ -140,11 +130,7 @@ def _windows(
 
 
 def _draw_window(
-    axes: Axes,
-    spans: list[Span],
-    window: tuple[Seconds, Seconds],
-    unit: str,
-    digit: float,
+    axes: Axes, spans: list[Span], window: tuple[Seconds, Seconds], unit: str, digit: float
 ) -> None:
     start, end = window
     boxes: dict[tuple[str, str], list[list[tuple[float, float]]]] = defaultdict(list)
@@ -188,9 +174,7 @@ def _name_pass(
     """
     letter = next((c for c in span.op.name if c in "FBIW"), None)
     number = span.op.name.rpartition(letter)[2] if letter else ""
-    is_wide = (span.end - span.start) / (window[1] - window[0]) > digit * (
-        len(number) + 0.4
-    )
+    is_wide = (span.end - span.start) / (window[1] - window[0]) > digit * (len(number) + 0.4)
     is_inside = span.start >= window[0] and span.end <= window[1]
     if number.isdecimal() and is_wide and is_inside:
         middle = number_in((span.start + span.end) / 2, unit)

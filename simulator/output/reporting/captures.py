@@ -24,8 +24,7 @@ def _unpriced(result: Prediction) -> list[str]:
     job = result.job
     passes = job.plan.num_microbatches / job.plan.parallelism.pipeline
     times = {
-        name: passes
-        * sum(count * job.pricer.kernel_time(work) for work, count in works)
+        name: passes * sum(count * job.pricer.kernel_time(work) for work, count in works)
         for name, works in unpriced_works(job.model, make_share(job.plan)).items()
     }
     listed = ", ".join(

@@ -23,9 +23,7 @@ def collective_report(result: CollectiveResult) -> str:
     nodes = f"{counted(cluster.num_nodes, 'node')} x {node}"
     calls = f", in {section.calls} calls" if section.calls > 1 else ""
     time = format_quantity(result.time_s, "s")
-    low, high = (
-        format_quantity(bound, "s") for bound in result.interval.around(result.time_s)
-    )
+    low, high = (format_quantity(bound, "s") for bound in result.interval.around(result.time_s))
     interval = interval_name(is_measured=result.interval.is_measured)
     lines = [
         plan.title or section.pattern,

@@ -30,9 +30,7 @@ def cost_text(
     return "\n".join(lines)
 
 
-def cost_rows(
-    cost: RunCost, run: RunSection, noun: str = "device"
-) -> list[tuple[str, str, str]]:
+def cost_rows(cost: RunCost, run: RunSection, noun: str = "device") -> list[tuple[str, str, str]]:
     """Rows of name, amount and underlying assumptions."""
     rows = (
         ("cost", _money(cost), _price(cost, run, noun)),
@@ -98,11 +96,7 @@ def _failures(cost: RunCost, run: RunSection) -> str:
     often = format_duration(cost.mean_time_to_failure_s)
     restart = format_duration(run.restart)
     assumed = _assumed(run, "node_mtbf", "restart")
-    others = (
-        f"; a failure stops only 1 of {cost.workers} workers"
-        if cost.workers > 1
-        else ""
-    )
+    others = f"; a failure stops only 1 of {cost.workers} workers" if cost.workers > 1 else ""
     return f"one failure every {often}, {restart} to restart{others}{assumed}"
 
 

@@ -71,8 +71,7 @@ def _recomputes_to_fit(plan: Plan) -> bool:
 def _has_default_nics(plan: Plan) -> bool:
     cluster, network = plan.cluster, plan.cluster.network
     return network is not None and not (
-        "network" in cluster.model_fields_set
-        and "adapters_per_node" in network.model_fields_set
+        "network" in cluster.model_fields_set and "adapters_per_node" in network.model_fields_set
     )
 
 
@@ -145,11 +144,7 @@ def _node_warnings(plan: Plan) -> list[str]:
             )
         ]
     is_shared = network is not None and network.adapters_per_node == 1
-    if (
-        is_shared
-        and cluster.devices_per_node >= _LARGE_NODE
-        and _has_default_nics(plan)
-    ):
+    if is_shared and cluster.devices_per_node >= _LARGE_NODE and _has_default_nics(plan):
         return [
             (
                 "cluster.network.adapters_per_node is not set, so the"

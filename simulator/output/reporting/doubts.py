@@ -11,9 +11,7 @@ from rehearsal.topologies.profile_file import is_file_name
 from rehearsal.topologies.units import Seconds, format_quantity, parse_quantity
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.collective_benchmark.result import (
-        CollectiveResult,
-    )
+    from rehearsal.simulator.prediction.collective_benchmark.result import CollectiveResult
     from rehearsal.simulator.prediction.results.prediction import Prediction
 
 _LONGEST: Seconds = parse_quantity("30 d", "s")  # longest plausible step

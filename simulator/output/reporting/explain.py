@@ -23,10 +23,7 @@ from rehearsal.simulator.cost_models.formulas.compute import (
     memory_time,
     roofline_time,
 )
-from rehearsal.simulator.cost_models.formulas.messages import (
-    exchange_time,
-    transfer_time,
-)
+from rehearsal.simulator.cost_models.formulas.messages import exchange_time, transfer_time
 from rehearsal.simulator.engines.graph import build_graph
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.results.timeline import Timeline
@@ -58,21 +55,18 @@ LEGEND = "F forward, I input gradient, W weight gradient"
 _SYMBOLS = "T time, S bytes, F FLOPs, α latency, m n k GEMM dimensions"
 
 _HOST = _Basis(
-    "the device idles until the CPU launches the next kernel",
-    "rehearsal.simulator.pricing.price",
+    "the device idles until the CPU launches the next kernel", "rehearsal.simulator.pricing.price"
 )
 _SLOWED = _Basis(
     "overlapped communication takes SMs and memory bandwidth from compute kernels",
     "rehearsal.simulator.engines",
 )
 _CROWDED = _Basis(
-    "more kernels run at once than there are shared CPU cores",
-    "rehearsal.simulator.engines",
+    "more kernels run at once than there are shared CPU cores", "rehearsal.simulator.engines"
 )
 _MEASURED = _Basis("measured time", "the plan")
 _UPDATED = _Basis(
-    "T = copies to and from the host + bytes moved / a GPU's share of host memory"
-    " bandwidth",
+    "T = copies to and from the host + bytes moved / a GPU's share of host memory bandwidth",
     "rehearsal.simulator.pricing.host_rates",
 )
 _COPIED = _Basis(
@@ -181,9 +175,7 @@ def footnotes(parts: list[Contribution]) -> tuple[list[str], list[str]]:
     return marks, [*notes, f"symbols: {_SYMBOLS}"]
 
 
-def _totals(
-    bodies: dict[Body, int],
-) -> Iterator[tuple[Leaf | Beside, Phase, float]]:
+def _totals(bodies: dict[Body, int]) -> Iterator[tuple[Leaf | Beside, Phase, float]]:
     """Every distinct item of some bodies with how often it runs in all."""
     totals: dict[tuple[int, Phase], float] = defaultdict(float)
     items: dict[int, Leaf | Beside] = {}
@@ -195,9 +187,7 @@ def _totals(
         yield items[key], phase, total
 
 
-def _timed(
-    job: Job, item: Leaf | Beside, phase: Phase
-) -> Iterator[tuple[Leaf, Seconds]]:
+def _timed(job: Job, item: Leaf | Beside, phase: Phase) -> Iterator[tuple[Leaf, Seconds]]:
     """Items that take device time; for a message beside kernels, the time it adds."""
     if isinstance(item, Beside):
         works = [(work, _time(job, work, phase)) for work in item.works]

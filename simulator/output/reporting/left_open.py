@@ -29,9 +29,7 @@ def left_open_notes(plan: Plan) -> list[str]:
     if not has_attention(plan.build_model()):
         return []
     found = [*_of_split(plan), *_of_year(plan)]
-    return [f"optional settings, if your job uses them: {'; '.join(found)}"] * bool(
-        found
-    )
+    return [f"optional settings, if your job uses them: {'; '.join(found)}"] * bool(found)
 
 
 def _of_split(plan: Plan) -> Iterator[str]:

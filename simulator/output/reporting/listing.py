@@ -51,9 +51,7 @@ def _models() -> list[Row]:
 
 
 def _topologies() -> list[Row]:
-    from rehearsal.simulator.output.reporting.topology_rows import (  # noqa: PLC0415 - loads NumPy
-        topology_rows,
-    )
+    from rehearsal.simulator.output.reporting.topology_rows import topology_rows  # noqa: PLC0415 - loads NumPy
 
     return topology_rows()
 
@@ -61,8 +59,7 @@ def _topologies() -> list[Row]:
 def _names(literal: Any, key: str) -> list[Row]:
     built = [{"name": name, "status": "built"} for name in get_args(literal)]
     elsewhere = [
-        {"name": name, "status": f"built, as {other}"}
-        for name, other in ELSEWHERE[key].items()
+        {"name": name, "status": f"built, as {other}"} for name, other in ELSEWHERE[key].items()
     ]
     planned = [{"name": name, "status": "planned"} for name in PLANNED.get(key, ())]
     return built + elsewhere + planned

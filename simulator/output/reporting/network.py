@@ -32,10 +32,7 @@ def network_text(result: Prediction) -> str:
     lines = network_lines(builder, approximate_of(result), busiest(result, 3))
     others = [_others(one) for one in result.job.plan.cluster.background]
     if others:
-        lines = chain(
-            lines,
-            [f"  background traffic (not counted above): {'; '.join(others)}"],
-        )
+        lines = chain(lines, [f"  background traffic (not counted above): {'; '.join(others)}"])
     return "\n".join(f"  {line}" for line in lines)
 
 
@@ -48,17 +45,12 @@ def _others(section: BackgroundSection) -> str:
         return f"{ends} at {format_quantity(section.rate, 'B/s')}"
     assert section.size is not None
     assert section.period is not None
-    size, period = (
-        format_quantity(section.size, "B"),
-        format_quantity(section.period, "s"),
-    )
+    size, period = (format_quantity(section.size, "B"), format_quantity(section.period, "s"))
     return f"{ends}, {size} every {period}"
 
 
 def network_lines(
-    builder: TrafficBuilder,
-    approximate: list[str],
-    links: Iterable[BusyLink],
+    builder: TrafficBuilder, approximate: list[str], links: Iterable[BusyLink]
 ) -> Iterator[str]:
     """Lines of the report on a network and its traffic.
 
@@ -93,6 +85,4 @@ def _shown(hosts: tuple[int, ...]) -> str:
 
 def _gain(order: RingOrder) -> str:
     gain = order.given_load / order.load if order.load else 1.0
-    return f"; rank order would put {gain:.3g}x the load on the busiest link" * (
-        gain > 1.001
-    )
+    return f"; rank order would put {gain:.3g}x the load on the busiest link" * (gain > 1.001)

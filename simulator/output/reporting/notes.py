@@ -53,9 +53,7 @@ def plan_notes(plan: Plan, engine: str, seed: int = 0) -> list[str]:
     explained = {note.partition(" ")[0] for note in notes}
     if any(note.startswith("the topology") for note in notes):
         explained.add("cluster.network.topology")
-    unused = unused_keys(
-        plan, "analytical" if engine == "analytical" else "event", seed
-    )
+    unused = unused_keys(plan, "analytical" if engine == "analytical" else "event", seed)
     return notes + unused_notes({k: unused[k] for k in unused if k not in explained})
 
 

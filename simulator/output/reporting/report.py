@@ -7,11 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from rehearsal.simulator.output.reporting.explain import (
-    LEGEND,
-    contributions,
-    footnotes,
-)
+from rehearsal.simulator.output.reporting.explain import LEGEND, contributions, footnotes
 from rehearsal.simulator.output.reporting.messages import messages_text
 from rehearsal.simulator.output.reporting.summary import (
     fit_text,

@@ -14,9 +14,7 @@ if TYPE_CHECKING:
 def run_text(run: RunRecord) -> str:
     """Workers, their speed, and how stale their gradients are."""
     workers, scheme = run.workers, run.plan.synchronization.scheme
-    whose = (
-        f"workers of {counted(workers.devices, cluster_noun(run.plan.cluster))} each"
-    )
+    whose = f"workers of {counted(workers.devices, cluster_noun(run.plan.cluster))} each"
     if run.plan.synchronization.spec.shares_memory:
         whose = "threads"
     speeds = sorted(pace.steps for pace in run.paces if pace.steps)
@@ -28,9 +26,7 @@ def run_text(run: RunRecord) -> str:
         f"    time in local steps      {run.computing:.1%}",
     ]
     if speeds[0] < (1 - _ALIKE) * speeds[-1]:
-        slow, fast = (
-            format_quantity(1 / rate, "s") for rate in (speeds[0], speeds[-1])
-        )
+        slow, fast = (format_quantity(1 / rate, "s") for rate in (speeds[0], speeds[-1]))
         lines.append(f"    step time with sync      {fast} … {slow}")
     if idle := workers.count - len(speeds):
         lines.append(f"    idle workers             {idle}")

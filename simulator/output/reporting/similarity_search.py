@@ -3,21 +3,9 @@
 from __future__ import annotations
 
 from rehearsal.simulator.output.reporting.columns import rate
-from rehearsal.simulator.output.reporting.terms import (
-    cluster_noun,
-    counted,
-    device_noun,
-)
-from rehearsal.simulator.prediction.similarity_search.result import (
-    SCANNED,
-    SearchResult,
-)
-from rehearsal.topologies.units import (
-    Seconds,
-    format_memory,
-    format_quantity,
-    parse_quantity,
-)
+from rehearsal.simulator.output.reporting.terms import cluster_noun, counted, device_noun
+from rehearsal.simulator.prediction.similarity_search.result import SCANNED, SearchResult
+from rehearsal.topologies.units import Seconds, format_memory, format_quantity, parse_quantity
 
 _LONGEST: Seconds = parse_quantity("30 d", "s")
 
@@ -70,10 +58,7 @@ def _doubts(result: SearchResult) -> list[str]:
     if result.batch_time_s <= _LONGEST:
         return []
     time = format_quantity(result.batch_time_s, "s")
-    return [
-        f"  WARNING: {time} per batch is implausible: check probes and scan_rate",
-        "",
-    ]
+    return [f"  WARNING: {time} per batch is implausible: check probes and scan_rate", ""]
 
 
 def _rate(result: SearchResult) -> str:

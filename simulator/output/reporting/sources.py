@@ -47,8 +47,7 @@ def _layers(result: Prediction) -> list[str]:
     """The values of the software and site parameters that priced a result."""
     profile = result.job.profile
     return [
-        f"{name} = {format_quantity(profile.parameters[name], each.unit)}:"
-        f" {each.meaning}"
+        f"{name} = {format_quantity(profile.parameters[name], each.unit)}: {each.meaning}"
         for name, each in parameters().items()
         if profile.is_layered
     ]

@@ -28,10 +28,7 @@ from rehearsal.simulator.planning.layer_settings import described
 from rehearsal.simulator.planning.narrow_formats import NARROW_FORMATS
 from rehearsal.simulator.planning.node_devices import device_counts
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.planning.tables.index import (
-    ParallelismSection,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.index import ParallelismSection, TrainingSection
 from rehearsal.simulator.planning.text.dumping import toml_value
 from rehearsal.simulator.prediction.intervals.calibrated import runs_on
 from rehearsal.simulator.prediction.intervals.kinds import (

@@ -43,13 +43,7 @@ GROUP_NAMES = {
 }
 """Process groups by mesh axis. Other axes go by their own names."""
 
-_NOT_GPUS = {
-    "x86": "CPU",
-    "tpu": "TPU",
-    "gaudi": "HPU",
-    "trainium": "chip",
-    "": "device",
-}
+_NOT_GPUS = {"x86": "CPU", "tpu": "TPU", "gaudi": "HPU", "trainium": "chip", "": "device"}
 
 
 def device_noun(device: Device) -> str:

@@ -32,12 +32,7 @@ _EXAMPLES: dict[str, dict[str, Any]] = {
     "mesh": {"shape": [4, 4]},
     "hypercube": {"dimension": 4},
     "fat-tree": {"k": 4},
-    "leaf-spine": {
-        "leaves": 4,
-        "hosts_per_leaf": 4,
-        "spines": 2,
-        "oversubscription": 2,
-    },
+    "leaf-spine": {"leaves": 4, "hosts_per_leaf": 4, "spines": 2, "oversubscription": 2},
     "clos": {
         "pods": 2,
         "leaves_per_pod": 2,
@@ -126,9 +121,7 @@ def _node_row(name: str, summary: str) -> Row:
     row["parameters"] = _written(keys)
     row["also"] = _written({k: v for k, v in keys.items() if _is_optional(v)})
     pcie = ', pcie = "pcie-3-x16"' if "pcie_bandwidth" in known else ""
-    needs = {
-        key: 1.0 for key, default in known.items() if default is inspect.Parameter.empty
-    }
+    needs = {key: 1.0 for key, default in known.items() if default is inspect.Parameter.empty}
     node = build_node(
         name,
         devices=_DEVICES,

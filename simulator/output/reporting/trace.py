@@ -97,10 +97,4 @@ def write_document(document: Mapping[str, Any], path: Path) -> None:
 
 def metadata_event(kind: str, rank: int, thread: int, name: str) -> dict[str, Any]:
     """Event that names a process, or one of its threads."""
-    return {
-        "name": kind,
-        "ph": "M",
-        "pid": rank,
-        "tid": thread,
-        "args": {"name": name},
-    }
+    return {"name": kind, "ph": "M", "pid": rank, "tid": thread, "args": {"name": name}}

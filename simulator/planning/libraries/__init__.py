@@ -9,11 +9,7 @@ from rehearsal.simulator.planning.libraries.applying import (
     with_library,
     with_library_named,
 )
-from rehearsal.simulator.planning.libraries.records import (
-    LIBRARIES,
-    LibraryRecord,
-    unsupported,
-)
+from rehearsal.simulator.planning.libraries.records import LIBRARIES, LibraryRecord, unsupported
 
 __all__ = [
     "LIBRARIES",

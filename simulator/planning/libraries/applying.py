@@ -16,11 +16,7 @@ from rehearsal.simulator.planning.libraries.defaults import (
 )
 from rehearsal.simulator.planning.libraries.records import LIBRARIES
 from rehearsal.simulator.planning.rules.sharding import has_effect
-from rehearsal.simulator.planning.tables.index import (
-    ClusterSection,
-    Section,
-    TrainingSection,
-)
+from rehearsal.simulator.planning.tables.index import ClusterSection, Section, TrainingSection
 from rehearsal.simulator.planning.tables.schemes import schemes_with
 from rehearsal.simulator.planning.text.dumping import toml_value
 
@@ -40,9 +36,7 @@ def library_defaults(sections: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(training, TrainingSection) or training.library is None:
         return {}
     values = {
-        name: dict(section)
-        for name, section in sections.items()
-        if isinstance(section, Section)
+        name: dict(section) for name, section in sections.items() if isinstance(section, Section)
     }
     defaults = LIBRARIES[training.library].defaults(sections)
     taken = dict(_taken(defaults, sections, values))
@@ -64,9 +58,7 @@ def with_library(sections: Mapping[str, Any]) -> dict[str, Any]:
     return filled
 
 
-def with_library_named(
-    faults: Iterable[Fault], sections: Mapping[str, Any]
-) -> Iterator[Fault]:
+def with_library_named(faults: Iterable[Fault], sections: Mapping[str, Any]) -> Iterator[Fault]:
     """Name the library in each error that involves one of its defaults."""
     taken = library_defaults(sections)
     for fault in faults:

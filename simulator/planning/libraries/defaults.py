@@ -225,11 +225,7 @@ _DDP: Defaults = {
     "training.gradient_buffers": "fp32",
     "synchronization.bucket": 26.2e6,
 }
-_FSDP: Defaults = {
-    **_TORCH,
-    "model.attention": _fused_attention,
-    "parallelism.zero": 3,
-}
+_FSDP: Defaults = {**_TORCH, "model.attention": _fused_attention, "parallelism.zero": 3}
 _TORCHTITAN: Defaults = {
     **_FSDP,
     "model.kernels": "fused-norm",
@@ -330,11 +326,7 @@ DEFAULTS: Mapping[Library, Defaults] = {
         "parallelism.sum_whole": _has_zero,
         "synchronization.overlap": lambda values: False if _has_zero(values) else None,
     },
-    "fms-fsdp": {
-        **_FSDP,
-        "model.kernels": "compiled",
-        "parallelism.shard": _node,
-    },
+    "fms-fsdp": {**_FSDP, "model.kernels": "compiled", "parallelism.shard": _node},
     "tensorflow": {
         "training.precision": "fp32",
         "training.gradient_precision": "fp32",
@@ -386,9 +378,7 @@ def of_deepspeed(sections: Mapping[str, Any]) -> Defaults:
         return _STAGES[1]
     if mesh.pipeline > 1:
         return _DEEPSPEED_PIPELINE
-    row = _STAGES[
-        mesh.zero if "zero" in mesh.model_fields_set else _default_stage(sections)
-    ]
+    row = _STAGES[mesh.zero if "zero" in mesh.model_fields_set else _default_stage(sections)]
     if row is _STAGES[3] and _last_weight(sections.get("model")) > _PREFETCH_LIMIT:
         return {**row, "parallelism.prefetch": 0}
     return row

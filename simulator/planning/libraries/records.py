@@ -7,11 +7,7 @@ from typing import Any, NamedTuple
 
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.libraries import supported
-from rehearsal.simulator.planning.libraries.defaults import (
-    DEFAULTS,
-    Defaults,
-    of_deepspeed,
-)
+from rehearsal.simulator.planning.libraries.defaults import DEFAULTS, Defaults, of_deepspeed
 from rehearsal.simulator.planning.libraries.support import Job, Support
 from rehearsal.simulator.planning.tables.value_types import Library
 

@@ -52,9 +52,7 @@ FEATURES: Mapping[str, Feature] = {
     "context": Feature("context parallelism", lambda m: m.context > 1),
     "expert": Feature("expert parallelism", lambda m: m.expert > 1),
     "sequence": Feature("sequence parallelism", lambda m: m.sequence),
-    "async_tensor": Feature(
-        "asynchronous tensor parallelism", lambda m: m.async_tensor
-    ),
+    "async_tensor": Feature("asynchronous tensor parallelism", lambda m: m.async_tensor),
     "expert_tensor": Feature(
         "unsharded experts with tensor parallelism", lambda m: m.has_whole_experts
     ),
@@ -67,13 +65,9 @@ FEATURES: Mapping[str, Feature] = {
     ),
     "shard": Feature("hybrid sharding (HSDP)", is_hybrid_sharded),
     "reshard": Feature("keeping parameters gathered", lambda m: not m.reshard),
-    "overlap_gather": Feature(
-        "overlapping the parameter all-gather", lambda m: m.overlap_gather
-    ),
+    "overlap_gather": Feature("overlapping the parameter all-gather", lambda m: m.overlap_gather),
     "stages": Feature("uneven pipeline stages", _has_uneven_stages),
-    "balance": Feature(
-        "uneven pipeline stages", lambda m: m.pipeline > 1 and m.balance == "time"
-    ),
+    "balance": Feature("uneven pipeline stages", lambda m: m.pipeline > 1 and m.balance == "time"),
     "order": Feature(
         "placing pipeline ranks before data-parallel ranks",
         lambda m: m.order == "tensor-pipeline-data" and min(m.pipeline, m.data) > 1,
@@ -118,9 +112,7 @@ def _no_overrides(_: ParallelismSection) -> bool:
 
 def only_recomputes(rule: LayerSection) -> bool:
     """Whether a per-layer override only turns full recomputation on or off."""
-    keys = rule.model_dump(
-        exclude_none=True, exclude={"match", "blocks", "stage_blocks"}
-    )
+    keys = rule.model_dump(exclude_none=True, exclude={"match", "blocks", "stage_blocks"})
     return keys.keys() == {"recompute"} and rule.recompute in {"none", "full"}
 
 

@@ -28,9 +28,7 @@ def _checkpointed(mesh: ParallelismSection, key: str, pattern: str) -> int | Non
     given = rule.model_dump(exclude_none=True)
     found = re.fullmatch(pattern, given.pop(key, "").strip())
     is_plain = given.pop("match") in {"block", "block*", "*block", "*block*", "*"}
-    return (
-        int(found[1]) if found and is_plain and given == {"recompute": "full"} else None
-    )
+    return int(found[1]) if found and is_plain and given == {"recompute": "full"} else None
 
 
 def checkpointed_per_stage(mesh: ParallelismSection) -> int | None:
@@ -96,9 +94,7 @@ _SHARDED_CONTEXT = Conflict(
     "shard",
     "a shard group that does not contain whole context-parallel groups",
     "use a multiple of parallelism.context",
-    lambda job: (
-        job.parallelism.zero > 0 and job.parallelism.shard % job.parallelism.context > 0
-    ),
+    lambda job: job.parallelism.zero > 0 and job.parallelism.shard % job.parallelism.context > 0,
 )
 
 MEGATRON = Support(
@@ -124,9 +120,7 @@ MEGATRON = Support(
             "MoE layers with tensor parallelism but without sequence parallelism",
             "set sequence = true",
             lambda job: (
-                job.parallelism.tensor > 1
-                and not job.parallelism.sequence
-                and _has_experts(job)
+                job.parallelism.tensor > 1 and not job.parallelism.sequence and _has_experts(job)
             ),
         ),
         Conflict(
@@ -134,8 +128,7 @@ MEGATRON = Support(
             "a sequence length that is not a multiple of 2 x context",
             "lower context",
             lambda job: (
-                job.parallelism.context > 1
-                and _tokens(job) % (2 * job.parallelism.context) > 0
+                job.parallelism.context > 1 and _tokens(job) % (2 * job.parallelism.context) > 0
             ),
         ),
         Conflict(
@@ -154,9 +147,7 @@ MEGATRON = Support(
             "overlap_gather",
             "overlapping the parameter all-gather but not the gradient reduction",
             "set synchronization.overlap = true, or overlap_gather = false",
-            lambda job: (
-                job.parallelism.overlap_gather and not job.synchronization.overlap
-            ),
+            lambda job: job.parallelism.overlap_gather and not job.synchronization.overlap,
         ),
         Conflict(
             "overlap_sends",
@@ -205,8 +196,7 @@ MEGATRON = Support(
             "recomputing moe_act or layernorm with delayed FP8 scaling",
             "remove them, or training.scale_group",
             lambda job: (
-                job.training.scale_group != "none"
-                and _recomputes(job, "moe_act", "layernorm")
+                job.training.scale_group != "none" and _recomputes(job, "moe_act", "layernorm")
             ),
         ),
     ),
@@ -217,10 +207,7 @@ DEEPSPEED = Support(
     source="deepspeed/runtime/: engine.py, pipe/engine.py, pipe/module.py,"
     " zero/config.py; module_inject/auto_ep_folding.py",
     zero=(0, 1, 2, 3),
-    features=(
-        *("tensor", "pipeline", "context", "expert", "expert_tensor"),
-        "recompute_divided",
-    ),
+    features=(*("tensor", "pipeline", "context", "expert", "expert_tensor"), "recompute_divided"),
     schedules=("1f1b",),
     context_methods=("ulysses",),
     conflicts=(
@@ -231,10 +218,7 @@ DEEPSPEED = Support(
             "remove context",
             lambda job: (
                 job.parallelism.context > 1
-                and job.parallelism.tensor
-                * job.parallelism.pipeline
-                * job.parallelism.expert
-                > 1
+                and job.parallelism.tensor * job.parallelism.pipeline * job.parallelism.expert > 1
             ),
         ),
         Conflict(
@@ -243,10 +227,7 @@ DEEPSPEED = Support(
             "use tensor = 1, or expert_tensor = 1 without a pipeline",
             lambda job: (
                 min(job.parallelism.expert, job.parallelism.tensor) > 1
-                and (
-                    not job.parallelism.has_whole_experts
-                    or job.parallelism.pipeline > 1
-                )
+                and (not job.parallelism.has_whole_experts or job.parallelism.pipeline > 1)
             ),
         ),
     ),
@@ -270,8 +251,7 @@ _TORCHTITAN_CONFLICTS = (
         "lower tensor or context",
         lambda job: (
             job.parallelism.tensor * job.parallelism.context > 1
-            and _tokens(job) % (2 * job.parallelism.tensor * job.parallelism.context)
-            > 0
+            and _tokens(job) % (2 * job.parallelism.tensor * job.parallelism.context) > 0
         ),
     ),
     Conflict(
@@ -279,8 +259,7 @@ _TORCHTITAN_CONFLICTS = (
         "the 1f1b schedule with fewer micro-batches than stages",
         'lower batch.micro, or use "gpipe"',
         lambda job: (
-            job.parallelism.schedule == "1f1b"
-            and _micro_batches(job) < job.parallelism.pipeline
+            job.parallelism.schedule == "1f1b" and _micro_batches(job) < job.parallelism.pipeline
         ),
     ),
 )
@@ -311,9 +290,7 @@ _TORCHTITAN_0_2_CONFLICTS = (
         "context",
         "context parallelism for DeepSeek and gpt-oss, which use FlexAttention",
         "remove the key",
-        lambda job: (
-            job.parallelism.context > 1 and _is_named(job, "deepseek", "gpt-oss")
-        ),
+        lambda job: job.parallelism.context > 1 and _is_named(job, "deepseek", "gpt-oss"),
     ),
 )
 TORCHTITAN = Support(
@@ -397,8 +374,7 @@ HF_FSDP = replace(
             "replicating over all data-parallel ranks under FSDP",
             "use a shard group larger than parallelism.context",
             lambda job: (
-                job.parallelism.data > 1
-                and job.parallelism.shard == job.parallelism.context
+                job.parallelism.data > 1 and job.parallelism.shard == job.parallelism.context
             ),
         ),
     ),
@@ -455,12 +431,8 @@ FMS_FSDP = Support(
         ),
     ),
 )
-HOROVOD = replace(
-    DDP, version="Horovod (2626dc87)", source="horovod/common/operations.cc"
-)
+HOROVOD = replace(DDP, version="Horovod (2626dc87)", source="horovod/common/operations.cc")
 TENSORFLOW = replace(
-    DDP,
-    version="TensorFlow (07ca5807)",
-    source="tensorflow/python/training/device_setter.py",
+    DDP, version="TensorFlow (07ca5807)", source="tensorflow/python/training/device_setter.py"
 )
 MXNET = replace(DDP, version="MXNet (b84609d3)", source="src/kvstore/kvstore_dist.h")

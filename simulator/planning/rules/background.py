@@ -9,10 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rehearsal.simulator.errors import Fault, PlanError
-from rehearsal.simulator.planning.tables.cluster import (
-    BackgroundSection,
-    ClusterSection,
-)
+from rehearsal.simulator.planning.tables.cluster import BackgroundSection, ClusterSection
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.topologies.units import Seconds, format_quantity
 
@@ -22,13 +19,7 @@ if TYPE_CHECKING:
 _TABLE = "cluster.background"
 _FORMS = "set from, to and rate for a flow, or plan and first_node for another job"
 # Keys of a flow, and the fields that hold them.
-_FLOW = {
-    "from": "from_",
-    "to": "to",
-    "rate": "rate",
-    "size": "size",
-    "period": "period",
-}
+_FLOW = {"from": "from_", "to": "to", "rate": "rate", "size": "size", "period": "period"}
 # Shorter ones cost events without end, for what a steady flow does as well.
 _LEAST_PERIOD: Seconds = 10e-6
 _NO_ROOM = "use a larger network or fewer nodes"
@@ -47,16 +38,11 @@ def background_faults(cluster: ClusterSection, num_nodes: int) -> Iterator[Fault
     network = cluster.network
     if network is None or cluster.nodes == 1:
         yield Fault(
-            _TABLE,
-            "a single-node job has no network to share with background traffic",
-            "remove it",
+            _TABLE, "a single-node job has no network to share with background traffic", "remove it"
         )
         return
     if network.topology == "switch":
-        problem = (
-            'topology = "switch" has no shared links, so background traffic has no'
-            " effect"
-        )
+        problem = 'topology = "switch" has no shared links, so background traffic has no effect'
         remedy = 'set topology = "star" in [cluster.network]'
         yield Fault(_TABLE, problem, remedy, involves=("cluster.network.topology",))
         return
@@ -107,9 +93,7 @@ def _amount_faults(key: str, has: list[str]) -> Iterator[Fault]:
                 yield Fault(f"{key}.{name}", "is missing", f'add {name} = "{example}"')
 
 
-def _flow_faults(
-    key: str, traffic: BackgroundSection, num_nodes: int
-) -> Iterator[Fault]:
+def _flow_faults(key: str, traffic: BackgroundSection, num_nodes: int) -> Iterator[Fault]:
     for name, node in (("from", traffic.from_), ("to", traffic.to)):
         if node is not None and node >= num_nodes:
             remedy = f"node indices are 0 to {num_nodes - 1}"
@@ -156,10 +140,7 @@ def _job_faults(
     if begin is None:
         yield Fault(place, "is missing", _room(nodes, num_nodes, taken, "add "))
     elif used.stop > num_nodes:
-        problem = (
-            f"the job needs {begin} + {nodes} = {begin + nodes} hosts, but the network"
-            " has"
-        )
+        problem = f"the job needs {begin} + {nodes} = {begin + nodes} hosts, but the network has"
         problem = f"{problem} {num_nodes}"
         yield Fault(key, problem, _NO_ROOM, involves=(place,))
     elif problem := _overlap(used, taken):
@@ -211,9 +192,7 @@ def other_job(traffic: BackgroundSection) -> Plan:
     plan = Plan.load(traffic.plan)
     if plan.is_run:
         problem = "a background job must be synchronous and run on identical nodes"
-        remedy = (
-            'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
-        )
+        remedy = 'use a job with scheme = "all-reduce" and no stragglers, jitter or pauses'
         raise PlanError([Fault("synchronization.scheme", problem, remedy)])
     if plan.synchronization.dedicated_servers:
         problem = "a background job cannot have dedicated parameter servers"

@@ -56,9 +56,7 @@ def _rule_faults(
         return
     at = f"{key}.stage_blocks"
     if parallelism.balance == "time":
-        problem = (
-            'cannot be combined with balance = "time", which chooses the stages later'
-        )
+        problem = 'cannot be combined with balance = "time", which chooses the stages later'
         remedy = "set parallelism.stages, or select layers with blocks"
         yield Fault(at, problem, remedy, involves=("parallelism.balance",))
         return

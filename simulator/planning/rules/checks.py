@@ -95,11 +95,7 @@ def faults_between(sections: Mapping[str, Section | str]) -> list[Fault]:
     if there.run:
         found += run_faults(there.run)
     cluster = there.cluster
-    if (
-        cluster
-        and cluster.topology_file is not None
-        and (wrong := list(node_file_faults(cluster)))
-    ):
+    if cluster and cluster.topology_file is not None and (wrong := list(node_file_faults(cluster))):
         found += [*cluster_faults(cluster), *wrong]
         there = there._replace(cluster=None)  # whose size is not known
     return [*found, *_faults(there)]
@@ -175,10 +171,7 @@ def _server_and_time_faults(sections: Sections) -> Iterator[Fault]:
             sections.synchronization, sections.parallelism, sections.training
         )
         yield from server_faults(
-            sections.synchronization,
-            sections.parallelism,
-            sections.cluster,
-            sections.stage_times,
+            sections.synchronization, sections.parallelism, sections.cluster, sections.stage_times
         )
     if sections.stage_times and sections.parallelism:
         yield from profiled_faults(sections.parallelism)
@@ -188,9 +181,7 @@ def _server_and_time_faults(sections: Sections) -> Iterator[Fault]:
         yield Fault("device_step", problem, remedy, involves=others)
 
 
-def _mesh_faults(
-    parallelism: ParallelismSection, sections: Sections
-) -> Iterator[Fault]:
+def _mesh_faults(parallelism: ParallelismSection, sections: Sections) -> Iterator[Fault]:
     yield from schedule_faults(parallelism)
     yield from neighbour_faults(parallelism, sections.synchronization)
     yield from sharding_faults(parallelism)
@@ -203,9 +194,7 @@ def _mesh_faults(
         batch = settled_batch(sections.batch, parallelism, data)
         yield from batch_faults(batch, parallelism, data)
         if sections.synchronization and not any(cluster_faults(sections.cluster)):
-            yield from portion_faults(
-                sections.synchronization, sections.cluster, batch, data
-            )
+            yield from portion_faults(sections.synchronization, sections.cluster, batch, data)
     if data and not uneven:
         yield from group_faults(parallelism, data)
         if sections.synchronization:
@@ -220,9 +209,7 @@ def _mesh_faults(
             yield from worker_group_faults(sections.synchronization, parallelism, data)
 
 
-def _algorithm_faults(
-    synchronization: SynchronizationSection, replicas: int
-) -> Iterator[Fault]:
+def _algorithm_faults(synchronization: SynchronizationSection, replicas: int) -> Iterator[Fault]:
     row = TABLE.get(("all-reduce", synchronization.algorithm))
     if row is not None and (problem := row.allows(replicas)):
         remedy = "use another algorithm, such as ring or auto"
@@ -239,8 +226,5 @@ def settled(
     replicas = (data or DERIVED) * parallelism.context
     if synchronization.compression_between_nodes:
         replicas = replicas_on_node(parallelism, cluster, replicas)
-    values = {
-        "data": data or DERIVED,
-        "shard": parallelism.shard or replicas,
-    }
+    values = {"data": data or DERIVED, "shard": parallelism.shard or replicas}
     return parallelism.with_derived(**values)

@@ -11,12 +11,7 @@ from rehearsal.simulator.planning.rules.network import network_faults, num_netwo
 from rehearsal.simulator.planning.rules.node import node_faults
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, shown
-from rehearsal.simulator.planning.text.hints import (
-    choices,
-    folded_name,
-    nearest,
-    nearest_product,
-)
+from rehearsal.simulator.planning.text.hints import choices, folded_name, nearest, nearest_product
 from rehearsal.simulator.planning.text.positions import finder, key_path
 from rehearsal.simulator.planning.text.syntax import syntax_fault
 from rehearsal.topologies import catalogue
@@ -39,10 +34,7 @@ def cluster_faults(cluster: ClusterSection) -> Iterator[Fault]:
     yield from _profile_fault(cluster.profile)
     nodes, devices = cluster.nodes, cluster.devices_per_node
     if cluster.num_devices > MAX_DEVICES:
-        problem = (
-            f"the cluster is too large: {nodes} x {devices} = {cluster.num_devices}"
-            " GPUs"
-        )
+        problem = f"the cluster is too large: {nodes} x {devices} = {cluster.num_devices} GPUs"
         yield Fault("cluster.nodes", problem, f"the limit is {MAX_DEVICES}")
     if cluster.fabric is not None:
         near = _usual_fabric(cluster)
@@ -80,9 +72,7 @@ def machine_faults(cluster: ClusterSection) -> Iterator[Fault]:
     """Faults in the graphs of a cluster whose links are known."""
     units = catalogue.device(cluster.device).num_units
     if cluster.cores is not None and cluster.cores > units:
-        problem = (
-            f"{cluster.cores} exceeds the {units} cores or SMs of {cluster.device}"
-        )
+        problem = f"{cluster.cores} exceeds the {units} cores or SMs of {cluster.device}"
         yield Fault("cluster.cores", problem, f"use at most {units}")
     yield from _peer_faults(cluster)
     yield from _domain_faults(cluster)
@@ -120,8 +110,7 @@ def _peer_faults(cluster: ClusterSection) -> Iterator[Fault]:
     is_named = cluster.node is not None and cluster.topology_file is None
     if is_named and not cluster.peer_to_peer and kind != "pcie":
         problem = (
-            "P2P cannot be disabled when [cluster.node] connects the GPUs with"
-            f" {cluster.fabric}"
+            f"P2P cannot be disabled when [cluster.node] connects the GPUs with {cluster.fabric}"
         )
         remedy = "remove [cluster.node], or describe the node with topology_file"
         yield Fault(key, problem, remedy, involves=("cluster.node",))

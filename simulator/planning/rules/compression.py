@@ -12,11 +12,7 @@ from rehearsal.simulator.planning.tables.index import (
     SynchronizationSection,
     TrainingSection,
 )
-from rehearsal.simulator.planning.tables.value_types import (
-    GATHERED,
-    HALVED,
-    Compression,
-)
+from rehearsal.simulator.planning.tables.value_types import GATHERED, HALVED, Compression
 
 _KEY = "synchronization.compression"
 _ZERO = ("parallelism.zero",)
@@ -40,23 +36,16 @@ def compression_faults(
         if not is_usual and method not in methods:
             *others, last = methods
             names = f"{', '.join(others)} and {last}" if others else last
-            problem = (
-                f"applies only to {names}, but compression is {method or 'not set'}"
-            )
+            problem = f"applies only to {names}, but compression is {method or 'not set'}"
             key = f"synchronization.{name}"
             yield Fault(key, problem, "remove it", involves=(_KEY,))
     if method is None:
         return
     is_summed = synchronization.spec.reduces_in_step
     if method == "power-sgd" and not is_summed:
-        problem = (
-            "power-sgd needs two all-reduces and does not work with parameter servers"
-        )
+        problem = "power-sgd needs two all-reduces and does not work with parameter servers"
         yield Fault(
-            _KEY,
-            problem,
-            "use another compression method",
-            involves=("synchronization.scheme",),
+            _KEY, problem, "use another compression method", involves=("synchronization.scheme",)
         )
     algorithm = synchronization.algorithm
     if method in GATHERED and is_summed and algorithm not in {"ring", "auto"}:

@@ -23,9 +23,7 @@ def failures(expect: ExpectSection, values: Mapping[str, Any]) -> list[str]:
         predicted = values.get(_JSON_KEYS.get(name, name))
         wanted = f"{bound.comparison} {format_quantity(bound.value, bound.unit)}"
         if predicted is None:
-            lines.append(
-                f"expect.{name}: expected {wanted}, but there is no prediction for it"
-            )
+            lines.append(f"expect.{name}: expected {wanted}, but there is no prediction for it")
         elif not bound.holds(predicted):
             got = format_quantity(predicted, bound.unit)
             lines.append(f"expect.{name}: expected {wanted}, predicted {got}")

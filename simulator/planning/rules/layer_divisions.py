@@ -18,9 +18,7 @@ from rehearsal.simulator.planning.tables.index import LayerSection, ParallelismS
 _INVOLVES = ("parallelism.zero",)
 
 
-def layer_division_faults(
-    parallelism: ParallelismSection, model: Model
-) -> Iterator[Fault]:
+def layer_division_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Fault]:
     """Choices that the layers they name cannot follow, or that say nothing.
 
     Args:
@@ -47,15 +45,10 @@ def _token_faults(rule: LayerSection, key: str, named: list[Layer]) -> Iterator[
         )
         yield Fault(f"{key}.context", problem, "match blocks only")
     if rule.context and rule.context_method:
-        problem = (
-            "has no effect with context = 1, where each rank already has all keys and"
-            " values"
-        )
+        problem = "has no effect with context = 1, where each rank already has all keys and values"
         yield Fault(f"{key}.context_method", problem, "remove one of them")
     elif named and rule.context_method and not _any_of(FlashAttention, operators):
-        problem = (
-            "the matched layers have no attention that context parallelism applies to"
-        )
+        problem = "the matched layers have no attention that context parallelism applies to"
         yield Fault(f"{key}.context_method", problem, "remove it")
     if named and rule.expert and not _any_of(ExpertLinear, operators):
         problem = "the matched layers have no experts"
@@ -71,13 +64,8 @@ def _state_faults(
 ) -> Iterator[Fault]:
     """Choices of how many replicas divide the states."""
     if rule.zero is not None and rule.zero > parallelism.zero:
-        problem = (
-            f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero ="
-            f" {parallelism.zero}"
-        )
-        remedy = (
-            f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
-        )
+        problem = f"per-layer ZeRO stage {rule.zero} exceeds parallelism.zero = {parallelism.zero}"
+        remedy = f"set parallelism.zero = {rule.zero} and a lower stage for the other layers"
         yield Fault(f"{key}.zero", problem, remedy, involves=_INVOLVES)
     elif rule.reshard is not None:
         yield from _reshard_faults(parallelism, rule, key, named)
@@ -91,10 +79,7 @@ def _reshard_faults(
     if 3 in divided or not named:
         return
     said = "true" if rule.reshard else "false"
-    problem = (
-        f"{said} has no effect, because the parameters of the matched layers are not"
-        " sharded"
-    )
+    problem = f"{said} has no effect, because the parameters of the matched layers are not sharded"
     remedy = "set zero = 3, or remove it"
     yield Fault(f"{key}.reshard", problem, remedy, involves=_INVOLVES)
 
@@ -110,8 +95,5 @@ def _table_faults(
             continue
         pair = (layer, source)
         if len({layer_settings(parallelism, one).zero for one in pair}) > 1:
-            problem = (
-                f"{layer.name} and {source.name} have tied weights but different ZeRO"
-                " stages"
-            )
+            problem = f"{layer.name} and {source.name} have tied weights but different ZeRO stages"
             yield Fault(f"{key}.zero", problem, "match both layers or neither")

@@ -19,11 +19,7 @@ from rehearsal.simulator.planning.layer_settings import (
 from rehearsal.simulator.planning.rules.blocks import number_faults, unmatched_faults
 from rehearsal.simulator.planning.rules.layer_divisions import layer_division_faults
 from rehearsal.simulator.planning.rules.splits import WITHOUT_SCORES
-from rehearsal.simulator.planning.tables.index import (
-    BatchSection,
-    LayerSection,
-    ParallelismSection,
-)
+from rehearsal.simulator.planning.tables.index import BatchSection, LayerSection, ParallelismSection
 from rehearsal.simulator.planning.text.hints import choices
 from rehearsal.simulator.planning.whole_layers import whole_layer_faults
 
@@ -31,10 +27,7 @@ _KEY = "parallelism.layers"
 
 
 def layer_faults(
-    parallelism: ParallelismSection,
-    model: Model,
-    batch: BatchSection | None,
-    data: int | None,
+    parallelism: ParallelismSection, model: Model, batch: BatchSection | None, data: int | None
 ) -> Iterator[Fault]:
     """Faults in choices for layers of a model by name.
 
@@ -65,9 +58,7 @@ def layer_faults(
         yield from _division_faults(parallelism, by_neurons, batch, data)
 
 
-def _rule_faults(
-    rule: LayerSection, key: str, names: list[str], model: str
-) -> Iterator[Fault]:
+def _rule_faults(rule: LayerSection, key: str, names: list[str], model: str) -> Iterator[Fault]:
     """Faults in one table by itself."""
     if not any(fnmatchcase(name, rule.match) for name in names):
         problem = f"'{rule.match}' matches no layer of {model}"
@@ -80,10 +71,7 @@ def _rule_faults(
             remedy = f'add split = "neurons", or remove {name}'
             yield Fault(f"{key}.{name}", problem, remedy)
     if is_by_neurons and rule.recompute is not None:
-        problem = (
-            "activation checkpointing is not supported for layers with split ="
-            ' "neurons"'
-        )
+        problem = 'activation checkpointing is not supported for layers with split = "neurons"'
         yield Fault(f"{key}.recompute", problem, "remove recompute")
     if rule.scheme == "all-at-once" and rule.updates == "each-portion":
         problem = 'scheme = "all-at-once" has only one sub-batch to update after'
@@ -102,17 +90,13 @@ def _recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator
         chosen = {layer_settings(parallelism, layer).recompute for layer in named}
         has_any = any(map(layer_has_attention, named))
         if rule.recompute == "selective" and "selective" in chosen and not has_any:
-            problem = (
-                "selective checkpointing recomputes attention scores, but the matched"
-            )
+            problem = "selective checkpointing recomputes attention scores, but the matched"
             key = f"{_KEY}[{index}].recompute"
             remedy = f"allowed: {WITHOUT_SCORES}"
             yield Fault(key, f"{problem} layers store none", remedy)
         if rule.recompute is not None and is_special:
             name = "early" if parallelism.recompute_early else "all"
-            problem = (
-                f"per-layer checkpointing cannot be combined with recompute_{name}"
-            )
+            problem = f"per-layer checkpointing cannot be combined with recompute_{name}"
             involves = (f"parallelism.recompute_{name}",)
             key = f"{_KEY}[{index}].recompute"
             yield Fault(key, problem, "remove one of them", involves=involves)
@@ -127,32 +111,22 @@ def _place_faults(
     for name, only in alone.items():
         degree = getattr(parallelism, name)
         if degree > only:
-            problem = (
-                f'split = "neurons" requires pure data parallelism, but {name} ='
-                f" {degree}"
-            )
+            problem = f'split = "neurons" requires pure data parallelism, but {name} = {degree}'
             involves = (f"parallelism.{name}",)
-            yield Fault(
-                f"{key}.split", problem, f"set {name} = {only}", involves=involves
-            )
+            yield Fault(f"{key}.split", problem, f"set {name} = {only}", involves=involves)
     for layer in by_neurons:
         if product_of(layer) is None:
             dense = [x.name for x in model.layers if product_of(x)]
             problem = (
-                f'split = "neurons" requires a fully connected layer, and {layer.name}'
-                " is not one"
+                f'split = "neurons" requires a fully connected layer, and {layer.name} is not one'
             )
-            remedy = (
-                f"fully connected layers: {', '.join(dict.fromkeys(dense)) or 'none'}"
-            )
+            remedy = f"fully connected layers: {', '.join(dict.fromkeys(dense)) or 'none'}"
             yield Fault(f"{key}.match", problem, remedy)
             return
     number = len(by_neurons)
     if number == len(model.layers):
         problem = f'split = "neurons" cannot apply to every layer of {model.name}'
-        yield Fault(
-            f"{key}.match", problem, "exclude the first layers from the pattern"
-        )
+        yield Fault(f"{key}.match", problem, "exclude the first layers from the pattern")
     elif model.layers[-number:] != by_neurons:
         later = next(x for x in reversed(model.layers) if x not in by_neurons)
         problem = (
@@ -175,9 +149,7 @@ def _division_faults(
     for name in ("scheme", "updates"):
         if len({getattr(rule, name) for rule in rules}) > 1:
             problem = 'differs between layers with split = "neurons"'
-            yield Fault(
-                f"{key}.{name}", problem, "use the same value for all such layers"
-            )
+            yield Fault(f"{key}.{name}", problem, "use the same value for all such layers")
     if not data:
         return
     products = [product for layer in by_neurons if (product := product_of(layer))]

@@ -151,10 +151,7 @@ def _sizes(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
         remedy = f"the limit is {MAX_HOSTS}"
         yield Fault(key, problem, remedy, involves=involves)
     elif (cables := cables_of(family, hosts, have)) > MAX_CABLES:
-        problem = (
-            f"the topology is too large: {family} with {hosts} hosts has up to {cables}"
-            " links"
-        )
+        problem = f"the topology is too large: {family} with {hosts} hosts has up to {cables} links"
         remedy = f"the limit is {MAX_CABLES}"
         yield Fault(key, problem, remedy, involves=involves)
 
@@ -184,11 +181,7 @@ def _fitting(family: str, nodes: int, have: dict[str, Any]) -> str:
 
 def _graph_faults(cluster: ClusterSection, network: NetworkSection) -> Iterator[Fault]:
     """Faults that only the graph itself can tell."""
-    from rehearsal.simulator.planning.machine_graph import (
-        build_network,
-        links_of,
-        sheet_rates,
-    )
+    from rehearsal.simulator.planning.machine_graph import build_network, links_of, sheet_rates
     from rehearsal.topologies.graphs.network import GraphError
     from rehearsal.topologies.graphs.wiring import Wiring
 

@@ -28,8 +28,7 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
         return
     if cluster.network and cluster.network.topology == "rail-optimized":
         problem = (
-            "cannot be combined with a rail-optimized network, which models each node"
-            " as one switch"
+            "cannot be combined with a rail-optimized network, which models each node as one switch"
         )
         key = "cluster.topology_file" if cluster.topology_file else _TABLE
         yield Fault(key, problem, "remove it", involves=(_RAILS,))
@@ -55,10 +54,7 @@ def node_faults(cluster: ClusterSection) -> Iterator[Fault]:
         remedy = f"{node.topology} takes {', '.join(listed)}"
         yield Fault(f"{_TABLE}.{name}", problem, remedy, involves=(_TOPOLOGY,))
     if mine.get("pcie") is Parameter.empty and node.pcie is None:
-        problem = (
-            f"is required, because GPUs in a {node.topology} node reach the NICs over"
-            " PCIe"
-        )
+        problem = f"is required, because GPUs in a {node.topology} node reach the NICs over PCIe"
         remedy = 'add pcie = "pcie-3-x16"'
         involves = (_TOPOLOGY,)
         yield Fault(f"{_TABLE}.pcie", problem, remedy, involves=involves)

@@ -48,11 +48,7 @@ def _unlike(cluster: ClusterSection, file: NodeFile) -> Iterator[tuple[str, str]
         yield "cluster.network.adapters_per_node", problem
     is_nvlink = catalogue.link(file.fabric).kind == "nvlink" if file.fabric else False
     if devices > 1 and is_nvlink != file.inside.has_nvlink:
-        has = (
-            "connects the GPUs with NVLink"
-            if file.inside.has_nvlink
-            else "has no NVLink"
-        )
+        has = "connects the GPUs with NVLink" if file.inside.has_nvlink else "has no NVLink"
         yield "cluster.fabric", f"is {shown(file.fabric)}, but {{}} {has}"
     for name in sorted(cluster.node.model_fields_set if cluster.node else ()):
         if name not in _OF_PCIE:

@@ -27,16 +27,10 @@ def fixed_point_faults(training: TrainingSection) -> Iterator[Fault]:
         yield Fault("training.fraction", problem, remedy, involves=involves)
     elif fraction is not None and bits is not None and fraction >= bits:
         problem = f"{own} has only {bits} bits, including the sign bit"
-        yield Fault(
-            "training.fraction", problem, f"use at most {bits - 1}", involves=involves
-        )
+        yield Fault("training.fraction", problem, f"use at most {bits - 1}", involves=involves)
     if own != sent and {own, sent} & _FIXED.keys():
-        problem = (
-            f"{training.gradient_precision} gradients cannot be combined with precision"
-        )
-        problem += (
-            f" {training.precision}, because fixed-point training uses a single format"
-        )
+        problem = f"{training.gradient_precision} gradients cannot be combined with precision"
+        problem += f" {training.precision}, because fixed-point training uses a single format"
         remedy = "remove gradient_precision"
         yield Fault("training.gradient_precision", problem, remedy, involves=involves)
 
@@ -54,9 +48,7 @@ def scale_faults(model: ModelSection, training: TrainingSection) -> Iterator[Fau
     )
 
 
-def precision_faults(
-    training: TrainingSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def precision_faults(training: TrainingSection, cluster: ClusterSection) -> Iterator[Fault]:
     """Faults for each node's device that has no units for the plan's number format."""
     yield from _device_faults(training, cluster.device, "cluster.device")
     for number, each in enumerate(cluster.stragglers):

@@ -35,9 +35,7 @@ def schedule_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
         remedy = 'set schedule = "interleaved", or remove virtual_stages'
         yield Fault(key, problem, remedy, involves=involves)
     if is_interleaved and chunks < 2:
-        problem = (
-            f"the interleaved schedule requires at least 2 virtual stages, got {chunks}"
-        )
+        problem = f"the interleaved schedule requires at least 2 virtual stages, got {chunks}"
         yield Fault(key, problem, "add virtual_stages = 2", involves=involves)
     if is_interleaved and parallelism.pipeline < 2:
         problem = "the interleaved schedule requires a PP size of at least 2, got 1"
@@ -53,17 +51,13 @@ def schedule_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
         yield Fault("parallelism.async_tensor", problem, remedy, involves=involves)
     if parallelism.overlap_passes and not can_pair(schedule, parallelism.pipeline):
         able = sorted(n for n in SCHEDULES if can_pair(n, parallelism.pipeline))
-        problem = (
-            f"the {schedule} schedule cannot overlap a forward with a backward pass"
-        )
+        problem = f"the {schedule} schedule cannot overlap a forward with a backward pass"
         remedy = f"schedules that can: {', '.join(able)}"
         involves = ("parallelism.schedule",)
         yield Fault("parallelism.overlap_passes", problem, remedy, involves=involves)
 
 
-def sending_faults(
-    parallelism: ParallelismSection, training: TrainingSection
-) -> Iterator[Fault]:
+def sending_faults(parallelism: ParallelismSection, training: TrainingSection) -> Iterator[Fault]:
     """Fault if tensor ranks cannot send what `scatter_sends` says."""
     key, is_scattered = "parallelism.scatter_sends", parallelism.scatter_sends
     if parallelism.sequence and is_scattered is False:
@@ -148,18 +142,14 @@ def batch_faults(
         yield Fault(key, problem, remedy, involves=involves)
 
 
-def _shape_faults(
-    parallelism: ParallelismSection, count: int, key: str
-) -> Iterator[Fault]:
+def _shape_faults(parallelism: ParallelismSection, count: int, key: str) -> Iterator[Fault]:
     """Faults where micro-batches do not suit a schedule but the interleaved one."""
     name = parallelism.schedule
     shape = Shape(parallelism.pipeline, count, parallelism.virtual_stages)
     problem = SCHEDULES[name].allows(shape)
     if problem and name != "interleaved":
         problem = f"the {name} schedule {problem}, got {count} micro-batches"
-        remedy = (
-            "change batch.global or batch.micro, or use another schedule, such as zb-h1"
-        )
+        remedy = "change batch.global or batch.micro, or use another schedule, such as zb-h1"
         involves = ("parallelism.schedule", "parallelism.pipeline", "batch.micro")
         yield Fault(key, problem, remedy, involves=involves)
 
@@ -181,10 +171,7 @@ def stage_faults(
     split = f"PP {pipeline}" + (f" x {chunks} virtual stages" if chunks > 1 else "")
     problem = f"the {blocks} layers of {model.name} are not divisible by {split}"
     if blocks % chunks == 0:
-        both = gcd(
-            blocks // chunks,
-            quotient(devices, parallelism.tensor * parallelism.context),
-        )
+        both = gcd(blocks // chunks, quotient(devices, parallelism.tensor * parallelism.context))
         remedy = f"try pipeline = {nearest_divisor(both, pipeline)}"
         if blocks >= stages:
             remedy += ', or balance = "time"'
@@ -217,9 +204,7 @@ def _given_stage_faults(
         yield Fault(key, problem, involves=("parallelism.pipeline",))
         return
     if model.num_blocks - sum(sizes) not in {0, num_mtp_layers(model)}:
-        problem = (
-            f"sums to {sum(sizes)} layers, but {model.name} has {model.num_blocks}"
-        )
+        problem = f"sums to {sum(sizes)} layers, but {model.name} has {model.num_blocks}"
         yield Fault(key, problem, involves=("model.layers", "model.name"))
     roles = {layer.role for layer in model.layers}
     may_be_empty = {0} if "embedding" in roles else set()

@@ -22,10 +22,7 @@ def run_faults(run: RunSection) -> Iterator[Fault]:
         yield Fault("run", "the length of the run is not set", remedy)
     if len(given) > 1:
         first, *others = (f"run.{name}" for name in given)
-        problem = (
-            f"cannot be combined with {' and '.join(others)}, which also sets the run"
-            " length"
-        )
+        problem = f"cannot be combined with {' and '.join(others)}, which also sets the run length"
         yield Fault(first, problem, "remove one of them", involves=tuple(others))
     if run.epochs is not None and run.dataset is None:
         remedy = "add run.dataset, the number of samples per epoch"

@@ -33,9 +33,7 @@ def server_faults(
     if synchronization.server_device is not None:
         yield from _device_faults(synchronization, synchronization.server_device)
     elif synchronization.spec.servers_multiply:
-        problem = (
-            "is required, because project-adam runs GEMMs on its parameter servers"
-        )
+        problem = "is required, because project-adam runs GEMMs on its parameter servers"
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
     if cluster:
         yield from _places(synchronization, cluster)
@@ -54,20 +52,13 @@ def server_faults(
         yield Fault(_SCHEME, text, "set zero = 0", involves=keys)
     if stage_times:
         text = problem.format("[stage_times]")
-        yield Fault(
-            _SCHEME, text, "use [device_step] instead", involves=("stage_times",)
-        )
+        yield Fault(_SCHEME, text, "use [device_step] instead", involves=("stage_times",))
 
 
-def _device_faults(
-    synchronization: SynchronizationSection, name: str
-) -> Iterator[Fault]:
+def _device_faults(synchronization: SynchronizationSection, name: str) -> Iterator[Fault]:
     """Faults in what the hosts of dedicated servers are."""
     if not synchronization.dedicated_servers:
-        problem = (
-            "applies only to dedicated parameter servers, but these run on the"
-            " training nodes"
-        )
+        problem = "applies only to dedicated parameter servers, but these run on the training nodes"
         remedy = "set dedicated_servers = true, or remove server_device"
         dedicated = ("synchronization.dedicated_servers",)
         yield Fault(_HOST, problem, remedy, involves=dedicated)
@@ -75,9 +66,7 @@ def _device_faults(
     yield from unknown
     multiplies = synchronization.spec.servers_multiply
     if multiplies and not unknown and "fp32" not in device(name).peak:
-        problem = (
-            f"the parameter servers run fp32 GEMMs, but {name} has no fp32 peak FLOP/s"
-        )
+        problem = f"the parameter servers run fp32 GEMMs, but {name} has no fp32 peak FLOP/s"
         yield Fault(_HOST, problem, _PROCESSOR, involves=(_SCHEME,))
 
 
@@ -89,18 +78,11 @@ def host_faults(
     if not keys.spec.has_servers or not keys.dedicated_servers:
         return
     is_graph = network and network.topology != "switch" and cluster.nodes > 1
-    if (
-        not is_graph
-        and cluster.has_graph
-        and cluster.nodes > 1
-        and keys.spec.pushes_in_step
-    ):
+    if not is_graph and cluster.has_graph and cluster.nodes > 1 and keys.spec.pushes_in_step:
         problem = "with a graph inside the nodes, servers need hosts on a network graph"
         remedy = 'name one with hosts to spare, such as topology = "leaf-spine"'
         involved = ("cluster.node", "cluster.network.topology")
-        yield Fault(
-            "synchronization.dedicated_servers", problem, remedy, involves=involved
-        )
+        yield Fault("synchronization.dedicated_servers", problem, remedy, involves=involved)
     if not is_graph or keys.bandwidth is not None:
         return
     if keys.spec.pushes_in_step and cluster.background:
@@ -117,14 +99,10 @@ def host_faults(
         )
         remedy = "use a larger topology, or set dedicated_servers = false"
         involved = ("synchronization.servers", "cluster.network.topology")
-        yield Fault(
-            "synchronization.dedicated_servers", problem, remedy, involves=involved
-        )
+        yield Fault("synchronization.dedicated_servers", problem, remedy, involves=involved)
 
 
-def _places(
-    synchronization: SynchronizationSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def _places(synchronization: SynchronizationSection, cluster: ClusterSection) -> Iterator[Fault]:
     """Faults in where servers are."""
     count = synchronization.servers
     copies, most = synchronization.copies, count or cluster.nodes
@@ -135,9 +113,6 @@ def _places(
     if synchronization.dedicated_servers or count is None:
         return
     if count > cluster.nodes:
-        text = (
-            f"{count} parameter servers need one node each, but the cluster has"
-            f" {cluster.nodes}"
-        )
+        text = f"{count} parameter servers need one node each, but the cluster has {cluster.nodes}"
         remedy, nodes = f"use at most {cluster.nodes}", ("cluster.nodes",)
         yield Fault("synchronization.servers", text, remedy, involves=nodes)

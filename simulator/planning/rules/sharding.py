@@ -33,9 +33,7 @@ _NEEDS = {
     "reshard": _Need((3,), "zero = {} does not shard parameters"),
     "reduce_each": _Need((2, 3), "zero = {} does not shard gradients"),
     "gather": _Need((3,), "zero = {} does not all-gather parameters layer by layer"),
-    "sum_whole": _Need(
-        (1, 2), "zero = {} does not reduce gradient buckets into shards"
-    ),
+    "sum_whole": _Need((1, 2), "zero = {} does not reduce gradient buckets into shards"),
     "overlap_gather": _Need(
         (1, 2), "zero = {} has no parameter all-gather after the optimizer step"
     ),
@@ -57,9 +55,7 @@ def sharding_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     experts = parallelism.expert_ranks
     is_given = zero and "shard" in parallelism.model_fields_set
     if is_given and parallelism.shard % experts:
-        problem = (
-            f"shard group size {parallelism.shard} is not a multiple of the {experts}"
-        )
+        problem = f"shard group size {parallelism.shard} is not a multiple of the {experts}"
         problem += " data-parallel ranks in an expert-parallel group"
         involves = ("parallelism.expert",)
         remedy = f"use a multiple of {experts}, or remove it to shard across all ranks"
@@ -109,9 +105,7 @@ def offload_faults(
         )
     if training.has_cpu_optimizer and training.optimizer == "muon":
         key = "offload" if training.offload else "offload_parameters"
-        problem = (
-            "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"
-        )
+        problem = "CPU offload is not supported with Muon, whose step runs GEMMs on the GPU"
         remedy = "remove it, or use another optimizer"
         involves = ("training.optimizer",)
         yield Fault(f"training.{key}", problem, remedy, involves=involves)
@@ -129,9 +123,7 @@ def left_out(parallelism: ParallelismSection, zero: int) -> dict[str, Any]:
         parallelism: of a plan.
         zero: the stage of ZeRO that it is to have.
     """
-    changes: dict[str, Any] = {
-        f"parallelism.{name}": None for name in _idle(parallelism, zero)
-    }
+    changes: dict[str, Any] = {f"parallelism.{name}": None for name in _idle(parallelism, zero)}
     rules = [_fitting(rule, zero) for rule in parallelism.layers]
     if rules != [_written(rule) for rule in parallelism.layers]:
         changes["parallelism.layers"] = [rule for rule in rules if rule.keys() - _WHICH]

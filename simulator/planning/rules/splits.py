@@ -26,9 +26,7 @@ def data_degree(parallelism: ParallelismSection, cluster: ClusterSection) -> int
     return None if cluster.num_devices % share else cluster.num_devices // share
 
 
-def degree_faults(
-    parallelism: ParallelismSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def degree_faults(parallelism: ParallelismSection, cluster: ClusterSection) -> Iterator[Fault]:
     """Fault if the degrees do not multiply to the number of devices."""
     tensor, pipeline = parallelism.tensor, parallelism.pipeline
     context = parallelism.context
@@ -114,10 +112,7 @@ def recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator[
     mesh = parallelism
     for name, usual in _OF_FULL.items():
         if getattr(mesh, name) != usual and mesh.recompute != "full":
-            problem = (
-                "requires full activation checkpointing, but recompute is"
-                f' "{mesh.recompute}"'
-            )
+            problem = f'requires full activation checkpointing, but recompute is "{mesh.recompute}"'
             key, remedy = f"parallelism.{name}", 'set recompute = "full"'
             yield Fault(key, problem, remedy, involves=("parallelism.recompute",))
     yield from _stopping_faults(mesh)
@@ -125,24 +120,16 @@ def recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator[
         if mesh.recompute_divided and getattr(mesh, name):
             parts = {
                 "sequence": (
-                    "has no effect with sequence parallelism, which already shards the"
-                    " saved inputs"
+                    "has no effect with sequence parallelism, which already shards the saved inputs"
                 )
             }
             problem = parts.get(
-                name,
-                (
-                    "cannot be combined with recompute_early, which keeps unsharded"
-                    " inputs"
-                ),
+                name, ("cannot be combined with recompute_early, which keeps unsharded inputs")
             )
             key, involves = "parallelism.recompute_divided", (f"parallelism.{name}",)
             yield Fault(key, problem, "remove it", involves=involves)
     if parallelism.recompute in BY_OPERATORS and model.attention == "none":
-        problem = (
-            f"this checkpointing mode requires a transformer, and {model.name} is not"
-            " one"
-        )
+        problem = f"this checkpointing mode requires a transformer, and {model.name} is not one"
         yield Fault("parallelism.recompute", problem, "allowed: none, full")
     for module in mesh.recompute_modules or ():
         if not has_module(model, module):
@@ -151,8 +138,7 @@ def recompute_faults(parallelism: ParallelismSection, model: Model) -> Iterator[
     is_core = mesh.recompute == "selective" and not mesh.recompute_modules
     if is_core and not has_attention(model):
         problem = (
-            f"selective checkpointing recomputes attention scores, but {model.name}"
-            " stores none"
+            f"selective checkpointing recomputes attention scores, but {model.name} stores none"
         )
         others = "none, full" if model.attention == "none" else WITHOUT_SCORES
         yield Fault("parallelism.recompute", problem, f"allowed: {others}")
@@ -162,17 +148,11 @@ def _stopping_faults(mesh: ParallelismSection) -> Iterator[Fault]:
     """Faults where recomputation cannot stop before a block's end."""
     key = "parallelism.recompute_stops"
     if mesh.recompute_stops and mesh.recompute_early:
-        problem = (
-            "cannot be combined with recompute_early, which always recomputes the"
-            " whole stage"
-        )
+        problem = "cannot be combined with recompute_early, which always recomputes the whole stage"
         involves = ("parallelism.recompute_early",)
         yield Fault(key, problem, "remove it", involves=involves)
     if mesh.recompute_stops and mesh.gather == "weight":
-        problem = (
-            'cannot be combined with gather = "weight", which always recomputes'
-            " whole layers"
-        )
+        problem = 'cannot be combined with gather = "weight", which always recomputes whole layers'
         yield Fault(key, problem, "remove it", involves=("parallelism.gather",))
 
 
@@ -189,17 +169,11 @@ def tensor_faults(
         yield Fault(key, problem, "set tensor = 1, and shard the model with zero")
         return
     if not model.can_split_tensors:
-        problem = (
-            f"{model.name} has no layer that supports tensor parallelism (tensor ="
-            f" {tensor})"
-        )
+        problem = f"{model.name} has no layer that supports tensor parallelism (tensor = {tensor})"
         yield Fault(key, problem, "remove tensor, or set it to 1")
         return
     if any(operator.name == OUTPUT_GROUPS for operator in model.layers[1].operators):
-        problem = (
-            f"tensor parallelism is not supported for {model.name}, whose attention"
-            " heads"
-        )
+        problem = f"tensor parallelism is not supported for {model.name}, whose attention heads"
         problem += " all share one key"
         remedy = "set tensor = 1, and shard the model with expert and zero instead"
         yield Fault(key, problem, remedy, involves=("model.file",))
@@ -221,10 +195,7 @@ def tensor_faults(
             more = f", or pad to {padded}" if name == "vocabulary" else ""
             yield Fault(
                 key,
-                (
-                    f"{name} = {count} of {model.name} is not divisible by TP size"
-                    f" {tensor}"
-                ),
+                (f"{name} = {count} of {model.name} is not divisible by TP size {tensor}"),
                 f"try tensor = {fitting}{more}",
                 involves=(f"model.{name}", "model.name", "model.family"),
             )
@@ -238,10 +209,7 @@ def _grid_faults(parallelism: ParallelismSection, model: Model) -> Iterator[Faul
     rows, columns = rank_grid(parallelism.tensor)
     if rows <= height and columns <= width:
         return
-    problem = (
-        f"TP size {parallelism.tensor} splits feature maps into {rows} x {columns}"
-        " tiles"
-    )
+    problem = f"TP size {parallelism.tensor} splits feature maps into {rows} x {columns} tiles"
     problem += f", but {layer} of {model.name} has only {height} x {width} positions"
     side = min(height, width, rows)
     yield Fault("parallelism.tensor", problem, f"try tensor = {side * side}")

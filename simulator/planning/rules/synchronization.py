@@ -48,14 +48,11 @@ def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
     names: tuple[str, ...] = ("neighbors",)
     other = "neighbors"
     problem = (
-        'has no effect with centre = "servers", where workers average with the'
-        " parameter servers"
+        'has no effect with centre = "servers", where workers average with the parameter servers'
     )
     if synchronization.centre == "neighbors":
         names, other = _OF_SERVERS, "servers"
-        problem = (
-            'has no effect with centre = "neighbors", which uses no parameter servers'
-        )
+        problem = 'has no effect with centre = "neighbors", which uses no parameter servers'
     fields = SynchronizationSection.model_fields
     for name in names:
         if getattr(synchronization, name) != fields[name].default:
@@ -64,25 +61,17 @@ def centre_faults(synchronization: SynchronizationSection) -> Iterator[Fault]:
             yield Fault(f"synchronization.{name}", problem, remedy, involves=centre)
 
 
-def fragment_faults(
-    synchronization: SynchronizationSection, model: Model
-) -> Iterator[Fault]:
+def fragment_faults(synchronization: SynchronizationSection, model: Model) -> Iterator[Fault]:
     """Faults in how layers are divided into fragments."""
     if not synchronization.by_layer:
         return
     count = sum(layer.parameters > 0 for layer in model.layers)
     if synchronization.fragments > count:
         problem = (
-            f"{synchronization.fragments} fragments exceed the {count} layers that have"
-            " parameters"
+            f"{synchronization.fragments} fragments exceed the {count} layers that have parameters"
         )
         involved = ("synchronization.by_layer",)
-        yield Fault(
-            "synchronization.fragments",
-            problem,
-            f"use at most {count}",
-            involves=involved,
-        )
+        yield Fault("synchronization.fragments", problem, f"use at most {count}", involves=involved)
 
 
 def worker_faults(
@@ -103,9 +92,7 @@ def worker_faults(
         return
     if stage_times:
         problem = f"{synchronization.scheme} is not supported with [stage_times]"
-        yield Fault(
-            _SCHEME, problem, "use [device_step] instead", involves=("stage_times",)
-        )
+        yield Fault(_SCHEME, problem, "use [device_step] instead", involves=("stage_times",))
     yield from _key_faults(synchronization, synchronization.workers or data)
     count = synchronization.workers or data
     if data % count:
@@ -118,9 +105,7 @@ def worker_faults(
     devices, per_node = cluster.num_devices // count, cluster.devices_per_node
     yield from _place_faults(synchronization.scheme, cluster, devices)
     if devices % per_node and per_node % devices:
-        problem = (
-            f"workers of {devices} GPUs do not align with nodes of {per_node} GPUs"
-        )
+        problem = f"workers of {devices} GPUs do not align with nodes of {per_node} GPUs"
         remedy = "a worker must span whole nodes, or a node must hold whole workers"
         keys = ("cluster.devices_per_node",)
         yield Fault(_WORKERS, problem, remedy, involves=keys)
@@ -142,10 +127,7 @@ def worker_group_faults(
     replicas = data * parallelism.context
     ranks = replicas // count
     involves = (_SCHEME, _WORKERS)
-    for name, size in (
-        ("expert", parallelism.expert_ranks),
-        ("shard", parallelism.shard or 1),
-    ):
+    for name, size in (("expert", parallelism.expert_ranks), ("shard", parallelism.shard or 1)):
         if ranks % size and not replicas % size:
             problem = (
                 f"a group of {size} ranks must fit inside a worker, and each of the"
@@ -155,18 +137,12 @@ def worker_group_faults(
             yield Fault(f"parallelism.{name}", problem, remedy, involves=involves)
     row = TABLE.get(("all-reduce", synchronization.algorithm))
     if row and not row.allows(replicas) and (reason := row.allows(ranks)):
-        problem, remedy = (
-            f"inside a worker, {reason}",
-            "use another algorithm, such as ring",
-        )
+        problem, remedy = (f"inside a worker, {reason}", "use another algorithm, such as ring")
         yield Fault("synchronization.algorithm", problem, remedy, involves=involves)
 
 
 def portion_faults(
-    synchronization: SynchronizationSection,
-    cluster: ClusterSection,
-    batch: BatchSection,
-    data: int,
+    synchronization: SynchronizationSection, cluster: ClusterSection, batch: BatchSection, data: int
 ) -> Iterator[Fault]:
     """Faults in how a batch is cut into portions, or divided among threads.
 
@@ -183,8 +159,7 @@ def portion_faults(
         threads = cluster.num_devices * build_cluster(cluster).device.num_units
         if not threads:
             problem = (
-                f"this scheme runs one thread per core, but {cluster.device} has no"
-                " core count"
+                f"this scheme runs one thread per core, but {cluster.device} has no core count"
             )
             yield Fault("cluster.device", problem, "use a CPU")
         elif batch.global_ % (threads * batch.micro):
@@ -192,15 +167,8 @@ def portion_faults(
                 f"global batch size {batch.global_} does not split into whole"
                 f" micro-batches across {threads} threads (one per core)"
             )
-            remedy = (
-                f"use a multiple of {threads * batch.micro}, or change cluster.cores"
-            )
-            yield Fault(
-                "batch.global",
-                problem,
-                remedy,
-                involves=("batch.micro", "cluster.cores"),
-            )
+            remedy = f"use a multiple of {threads * batch.micro}, or change cluster.cores"
+            yield Fault("batch.global", problem, remedy, involves=("batch.micro", "cluster.cores"))
     portions = synchronization.portions
     if portions is None or data % count:
         return
@@ -211,16 +179,13 @@ def portion_faults(
     least = batch.micro * (data // count)
     if batch.global_ % (portions * least):
         problem = (
-            f"global batch size {batch.global_} does not split evenly into {portions}"
-            " portions"
+            f"global batch size {batch.global_} does not split evenly into {portions} portions"
         )
         remedy = f"each portion must be a multiple of {least} samples"
         yield Fault(key, problem, remedy, involves=("batch.global", "batch.micro"))
 
 
-def _place_faults(
-    scheme: str, cluster: ClusterSection, devices: int
-) -> Iterator[Fault]:
+def _place_faults(scheme: str, cluster: ClusterSection, devices: int) -> Iterator[Fault]:
     """What of a cluster workers cannot have a part of yet.
 
     Args:
@@ -235,20 +200,14 @@ def _place_faults(
     ):
         if getattr(cluster, name):
             remedy, keys = "remove it", (_SCHEME,)
-            yield Fault(
-                f"cluster.{name}", beyond.format(feature), remedy, involves=keys
-            )
+            yield Fault(f"cluster.{name}", beyond.format(feature), remedy, involves=keys)
     if devices < cluster.devices_per_node and cluster.node is not None:
-        problem = beyond.format(
-            "an explicit intra-node topology and several workers per node"
-        )
+        problem = beyond.format("an explicit intra-node topology and several workers per node")
         key = "cluster.topology_file" if cluster.topology_file else "cluster.node"
         yield Fault(key, problem, "remove it")
 
 
-def _sharing(
-    synchronization: SynchronizationSection, cluster: ClusterSection, workers: int
-) -> int:
+def _sharing(synchronization: SynchronizationSection, cluster: ClusterSection, workers: int) -> int:
     """Devices whose threads share weights [1]."""
     is_all = synchronization.spec.shares_memory
     return cluster.num_devices if is_all else cluster.num_devices // workers
@@ -256,9 +215,7 @@ def _sharing(
 
 def _has_one_memory(cluster: ClusterSection, devices: int) -> bool:
     """Whether some neighbouring devices read and write the same memory."""
-    return devices == 1 or (
-        devices <= cluster.devices_per_node and cluster.fabric in _SOCKETS
-    )
+    return devices == 1 or (devices <= cluster.devices_per_node and cluster.fabric in _SOCKETS)
 
 
 def _memory_faults(
@@ -277,15 +234,11 @@ def _memory_faults(
         nodes = devices // per_node
         what = f"{nodes} nodes" if nodes > 1 else f"{devices} devices"
         problem = f"{threads} need shared memory, but the plan spreads them over {what}"
-        remedy = (
-            f"use one device, or CPUs of one node connected by {' or '.join(_SOCKETS)}"
-        )
+        remedy = f"use one device, or CPUs of one node connected by {' or '.join(_SOCKETS)}"
         yield Fault(_SCHEME, problem, remedy, involves=("cluster.nodes",))
     elif replicas < cluster.num_devices:
         problem = f"{threads} each need the whole model"
-        yield Fault(
-            _SCHEME, problem, "set tensor, pipeline and context to 1", involves=_SPLITS
-        )
+        yield Fault(_SCHEME, problem, "set tensor, pipeline and context to 1", involves=_SPLITS)
 
 
 def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator[Fault]:
@@ -299,35 +252,21 @@ def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator
     keys = synchronization
     section = "synchronization"
     if keys.backups >= count:
-        problem = (
-            f"{keys.backups} backup workers out of {count} leave no worker to wait for"
-        )
+        problem = f"{keys.backups} backup workers out of {count} leave no worker to wait for"
         involved = (_WORKERS, "parallelism.data")
-        yield Fault(
-            f"{section}.backups", problem, f"use at most {count - 1}", involves=involved
-        )
+        yield Fault(f"{section}.backups", problem, f"use at most {count - 1}", involves=involved)
     if keys.quorum > count:
         problem = f"a quorum of {keys.quorum} exceeds the {count} workers"
         involved = (_WORKERS, "parallelism.data")
-        yield Fault(
-            f"{section}.quorum", problem, f"use at most {count}", involves=involved
-        )
+        yield Fault(f"{section}.quorum", problem, f"use at most {count}", involves=involved)
     period = (f"{section}.period",)
     for name in ("prefetch", "overlap_steps"):
         steps, limit = getattr(keys, name), keys.period - (name == "overlap_steps")
         if steps > limit:
-            problem = (
-                f"{steps} steps are too many for a synchronization period of"
-                f" {keys.period}"
-            )
-            yield Fault(
-                f"{section}.{name}", problem, f"use at most {limit}", involves=period
-            )
+            problem = f"{steps} steps are too many for a synchronization period of {keys.period}"
+            yield Fault(f"{section}.{name}", problem, f"use at most {limit}", involves=period)
     if keys.prefetch and keys.exchanges_in_background:
-        problem = (
-            "has no effect with ad-psgd, which always exchanges parameters in the"
-            " background"
-        )
+        problem = "has no effect with ad-psgd, which always exchanges parameters in the background"
         key, exchange = f"{section}.prefetch", (f"{section}.exchange",)
         yield Fault(key, problem, "remove it", involves=exchange)
     if count % (keys.groups or 1):
@@ -341,12 +280,6 @@ def _key_faults(synchronization: SynchronizationSection, count: int) -> Iterator
         yield Fault(f"{section}.global_period", problem, remedy, involves=period)
     if keys.fragments > keys.period:
         problem = (
-            f"{keys.fragments} fragments exceed the synchronization period of"
-            f" {keys.period} steps"
+            f"{keys.fragments} fragments exceed the synchronization period of {keys.period} steps"
         )
-        yield Fault(
-            f"{section}.fragments",
-            problem,
-            f"use at most {keys.period}",
-            involves=period,
-        )
+        yield Fault(f"{section}.fragments", problem, f"use at most {keys.period}", involves=period)

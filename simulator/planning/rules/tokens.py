@@ -31,9 +31,7 @@ def context_faults(
         return
     if not has_flash(model):
         if has_attention(model):
-            problem = (
-                f"context parallelism (context = {context}) requires FlashAttention"
-            )
+            problem = f"context parallelism (context = {context}) requires FlashAttention"
             remedy = 'set attention = "flash" in [model]'
         else:
             problem = (
@@ -114,8 +112,7 @@ def expert_faults(
         return
     if load > expert:
         problem = (
-            f"with EP size {expert}, a rank can receive at most {expert} times the mean"
-            " token load"
+            f"with EP size {expert}, a rank can receive at most {expert} times the mean token load"
         )
         remedy = f"use at most {expert}, or increase expert"
         involves = ("parallelism.expert",)
@@ -134,9 +131,7 @@ def expert_faults(
         remedy = "remove expert, or set it to 1"
         yield Fault(key, problem, remedy, involves=("model.experts", *_MODEL))
     elif count % expert:
-        problem = (
-            f"the {count} experts of {model.name} are not divisible by EP size {expert}"
-        )
+        problem = f"the {count} experts of {model.name} are not divisible by EP size {expert}"
         common = gcd(count, _replicas(parallelism, devices))
         remedy = f"try expert = {nearest_divisor(common, expert)}"
         yield Fault(key, problem, remedy, involves=("model.experts", *_MODEL))
@@ -147,10 +142,7 @@ def _whole_expert_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     key, expert_tensor = "parallelism.expert_tensor", parallelism.expert_tensor
     tensor = parallelism.tensor
     if expert_tensor not in {None, 1, tensor}:
-        problem = (
-            f"the expert TP size must be 1 or equal to TP size {tensor}, got"
-            f" {expert_tensor}"
-        )
+        problem = f"the expert TP size must be 1 or equal to TP size {tensor}, got {expert_tensor}"
         remedy = f"use 1 or {tensor} (the default)"
         yield Fault(key, problem, remedy, involves=("parallelism.tensor",))
     if not parallelism.has_whole_experts:
@@ -172,11 +164,7 @@ def _whole_expert_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     for index, rule in enumerate(parallelism.layers):
         if rule.expert:
             problem = "per-layer expert = 1 cannot be combined with expert_tensor = 1"
-            yield Fault(
-                f"parallelism.layers[{index}].expert",
-                problem,
-                "remove one of them",
-            )
+            yield Fault(f"parallelism.layers[{index}].expert", problem, "remove one of them")
 
 
 def _neighbour_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
@@ -185,24 +173,15 @@ def _neighbour_faults(parallelism: ParallelismSection) -> Iterator[Fault]:
     if expert % neighbours:
         yield Fault(
             "parallelism.expert_neighbours",
-            (
-                f"EP size {expert} is not divisible by the dispatch group size"
-                f" {neighbours}"
-            ),
+            (f"EP size {expert} is not divisible by the dispatch group size {neighbours}"),
             f"try expert_neighbours = {nearest_divisor(expert, neighbours)}",
             involves=("parallelism.expert",),
         )
     if parallelism.expert_nodes is not None and neighbours == 1:
         yield Fault(
             "parallelism.expert_nodes",
-            (
-                "node-limited routing requires hierarchical dispatch, but"
-                " expert_neighbours = 1"
-            ),
-            (
-                "set expert_neighbours, usually to the GPUs per node, or remove"
-                " expert_nodes"
-            ),
+            ("node-limited routing requires hierarchical dispatch, but expert_neighbours = 1"),
+            ("set expert_neighbours, usually to the GPUs per node, or remove expert_nodes"),
             involves=("parallelism.expert_neighbours",),
         )
 

@@ -38,11 +38,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "batch.global": ("global_batch_size", "train_batch_size", "gbs"),
     "batch.micro": ("micro_batch_size", "per_device_train_batch_size", "mbs"),
     "parallelism.tensor": ("tensor_parallel_size", "tensor_model_parallel_size", "tp"),
-    "parallelism.pipeline": (
-        "pipeline_parallel_size",
-        "pipeline_model_parallel_size",
-        "pp",
-    ),
+    "parallelism.pipeline": ("pipeline_parallel_size", "pipeline_model_parallel_size", "pp"),
     "parallelism.context": ("context_parallel_size", "cp"),
     "parallelism.data": ("data_parallel_size", "dp"),
     "parallelism.expert": ("expert_parallel_size", "expert_model_parallel_size", "ep"),
@@ -58,10 +54,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "parallelism.overlap_sends": ("overlap_p2p_comm",),
     "parallelism.overlap_passes": ("overlap_moe_expert_parallel_comm",),
     "parallelism.recompute": ("activation_checkpointing", "gradient_checkpointing"),
-    "parallelism.recompute_divided": (
-        "distribute_saved_activations",
-        "partition_activations",
-    ),
+    "parallelism.recompute_divided": ("distribute_saved_activations", "partition_activations"),
     "training.precision": ("dtype",),
     "training.gradient_precision": ("reduce_dtype",),
     "training.scale_group": ("amax_reduction_group",),
@@ -86,7 +79,7 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
 """Aliases by canonical dotted key."""
 
 BOOLEANS: Mapping[str, Mapping[bool, str]] = {
-    "parallelism.recompute": {True: "full", False: "none"},
+    "parallelism.recompute": {True: "full", False: "none"}
 }
 """Keys that also accept `true` and `false`, and the values that these stand for."""
 

@@ -70,17 +70,14 @@ class NetworkSection(Section):
     adapters_per_node: Degree = Field(default=1, description="NICs per node.")
     bandwidth: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,
-        description="Bandwidth of one NIC in one direction. Default: the link type's"
-        " bandwidth.",
+        description="Bandwidth of one NIC in one direction. Default: the link type's bandwidth.",
     )
     latency: Annotated[float | None, Quantity("s", is_positive=False)] = Field(
         default=None,
         description="Latency of a zero-byte message. Default: the link type's latency.",
     )
     hop_latency: Annotated[float, Quantity("s", is_positive=False)] = Field(
-        default=0.0,
-        description="Additional latency per hop.",
-        json_schema_extra={"default": "0 s"},
+        default=0.0, description="Additional latency per hop.", json_schema_extra={"default": "0 s"}
     )
     routing: Routing | None = Field(
         default=None,
@@ -99,26 +96,17 @@ class NetworkSection(Section):
         description="Number of nodes along each dimension (torus, mesh).",
         examples=[[4, 4]],
     )
-    dimension: Degree | None = Field(
-        default=None, description="Number of dimensions (hypercube)."
-    )
-    k: Degree | None = Field(
-        default=None, description="Ports per switch; must be even (fat-tree)."
-    )
-    leaves: Degree | None = Field(
-        default=None, description="Number of leaf switches (leaf-spine)."
-    )
+    dimension: Degree | None = Field(default=None, description="Number of dimensions (hypercube).")
+    k: Degree | None = Field(default=None, description="Ports per switch; must be even (fat-tree).")
+    leaves: Degree | None = Field(default=None, description="Number of leaf switches (leaf-spine).")
     hosts_per_leaf: Degree | None = Field(
         default=None, description="Nodes per leaf switch (leaf-spine, clos)."
     )
     spines: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None,
-        description="Number of spine switches (leaf-spine, rail-optimized).",
+        default=None, description="Number of spine switches (leaf-spine, rail-optimized)."
     )
     pods: Degree | None = Field(default=None, description="Number of pods (clos).")
-    leaves_per_pod: Degree | None = Field(
-        default=None, description="Leaf switches per pod (clos)."
-    )
+    leaves_per_pod: Degree | None = Field(default=None, description="Leaf switches per pod (clos).")
     spines_per_pod: Degree | None = Field(
         default=None, description="Spine switches per pod (clos)."
     )
@@ -132,8 +120,7 @@ class NetworkSection(Section):
         " (leaf-spine, clos, rail-optimized).",
     )
     core_oversubscription: _Oversubscription | None = Field(
-        default=None,
-        description="Downlink bandwidth ÷ uplink bandwidth of a spine switch (clos).",
+        default=None, description="Downlink bandwidth ÷ uplink bandwidth of a spine switch (clos)."
     )
     groups: Degree | None = Field(
         default=None,
@@ -141,21 +128,17 @@ class NetworkSection(Section):
         " (rail-optimized).",
     )
     a: Degree | None = Field(default=None, description="Routers per group (dragonfly).")
-    h: Degree | None = Field(
-        default=None, description="Global links per router (dragonfly)."
-    )
+    h: Degree | None = Field(default=None, description="Global links per router (dragonfly).")
     p: Degree | None = Field(default=None, description="Nodes per router (dragonfly).")
     g: Degree | None = Field(default=None, description="Number of groups (dragonfly).")
     probability: _Ratio | None = Field(
-        default=None,
-        description="Probability that a link connects two given nodes (random).",
+        default=None, description="Probability that a link connects two given nodes (random)."
     )
     degree: Degree | None = Field(
         default=None, description="Links per node (random, random-regular)."
     )
     seed: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None,
-        description="Random seed for generating the graph (random, random-regular).",
+        default=None, description="Random seed for generating the graph (random, random-regular)."
     )
     file: str | None = Field(
         default=None,
@@ -163,13 +146,11 @@ class NetworkSection(Section):
         " to the plan (topology = file). A vertex may set kind to host or switch. An"
         " edge may set bandwidth and latency, as strings with a unit.",
     )
-    failed: Annotated[tuple[Annotated[Cable, Ends()], ...], Field(strict=False)] = (
-        Field(
-            default=(),
-            max_length=_MAX_LISTED,
-            description="Failed links, each given by its two endpoints.",
-            examples=[[["host 3", "host 4"]]],
-        )
+    failed: Annotated[tuple[Annotated[Cable, Ends()], ...], Field(strict=False)] = Field(
+        default=(),
+        max_length=_MAX_LISTED,
+        description="Failed links, each given by its two endpoints.",
+        examples=[[["host 3", "host 4"]]],
     )
     degraded: Annotated[tuple[DegradedSection, ...], Field(strict=False)] = Field(
         default=(),
@@ -206,15 +187,13 @@ class NodeSection(Section):
     )
     switches: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
         default=None,
-        description="Number of PCIe switches; 0 attaches the GPUs directly to the host"
-        " bridges.",
+        description="Number of PCIe switches; 0 attaches the GPUs directly to the host bridges.",
     )
     links: Degree | None = Field(
         default=None, description="NVLinks per GPU: 6 or 4 (hybrid-cube-mesh)."
     )
     adapters_on: AdaptersOn | None = Field(
-        default=None,
-        description="Where the NICs attach: to a PCIe switch or to a CPU socket.",
+        default=None, description="Where the NICs attach: to a PCIe switch or to a CPU socket."
     )
 
 
@@ -222,9 +201,7 @@ class BackgroundSection(Section):
     """Background traffic on the same network: a single flow or another job."""
 
     from_: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
-        default=None,
-        alias="from",
-        description="Source node of the flow, counted from 0.",
+        default=None, alias="from", description="Source node of the flow, counted from 0."
     )
     to: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
         default=None, description="Destination node of the flow, counted from 0."
@@ -240,8 +217,7 @@ class BackgroundSection(Section):
         description="Interval between the messages of a periodic flow; at least 10 us.",
     )
     plan: str | None = Field(
-        default=None,
-        description="Path of the other job's plan, relative to this plan.",
+        default=None, description="Path of the other job's plan, relative to this plan."
     )
     first_node: Annotated[int, Field(ge=0, le=MAX_DEVICES)] | None = Field(
         default=None,
@@ -269,13 +245,11 @@ class StragglerSection(Section):
     )
     slowdown: Annotated[float, Field(ge=1, le=MAX_DEVICES)] = Field(
         default=1.0,
-        description="Step time of these nodes relative to a normal node, excluding"
-        " communication.",
+        description="Step time of these nodes relative to a normal node, excluding communication.",
     )
     device: str | None = Field(
         default=None,
-        description="GPU type of these nodes (`simulate list devices`). Default:"
-        " `cluster.device`.",
+        description="GPU type of these nodes (`simulate list devices`). Default: `cluster.device`.",
         json_schema_extra={"catalogue": "devices"},
     )
 
@@ -284,8 +258,7 @@ class PauseSection(Section):
     """Random stalls that affect each node, such as host-side pauses."""
 
     every: Annotated[float, Quantity("s")] = Field(
-        description="Mean interval between two pauses of one node.",
-        examples=["10 min"],
+        description="Mean interval between two pauses of one node.", examples=["10 min"]
     )
     lasts: Annotated[float, Quantity("s")] = Field(
         description="Duration of each pause.", examples=["2 s"]
@@ -331,8 +304,7 @@ class ClusterSection(SettledSection):
         examples=["topo.txt"],
     )
     node: NodeSection | None = Field(
-        default=None,
-        description="Intra-node topology. Default: a non-blocking switch.",
+        default=None, description="Intra-node topology. Default: a non-blocking switch."
     )
     network: NetworkSection | None = Field(
         default=None,
@@ -382,9 +354,7 @@ class ClusterSection(SettledSection):
         " Default: each device has its own compute resources.",
     )
     background: Annotated[tuple[BackgroundSection, ...], Field(strict=False)] = Field(
-        default=(),
-        max_length=_MAX_LISTED,
-        description="Background traffic on the same network.",
+        default=(), max_length=_MAX_LISTED, description="Background traffic on the same network."
     )
     profile: str | None = Field(
         default=None,
@@ -454,9 +424,7 @@ class ClusterSection(SettledSection):
                 object.__setattr__(self, "fabric", device.fabric)
             if needs_network and device.network:
                 adapters = round(device.adapters_per_device * self.devices_per_node)
-                usual = NetworkSection(
-                    link=device.network, adapters_per_node=max(adapters, 1)
-                )
+                usual = NetworkSection(link=device.network, adapters_per_node=max(adapters, 1))
                 object.__setattr__(self, "network", usual)
 
     def with_usual_adapters(self) -> Self:

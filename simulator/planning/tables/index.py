@@ -34,9 +34,7 @@ from rehearsal.simulator.planning.tables.section import (
     Section,
     without_default,
 )
-from rehearsal.simulator.planning.tables.similarity_search import (
-    SimilaritySearchSection,
-)
+from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.planning.tables.stage_times import StageTimesSection
 from rehearsal.simulator.planning.tables.synchronization import SynchronizationSection
 from rehearsal.simulator.planning.tables.training import TrainingSection
@@ -131,8 +129,7 @@ class ExpectSection(Section):
         default=None, description="Bound on the peak memory per GPU."
     )
     mfu: Annotated[Threshold | None, Bound("1", most=_HIGHEST_MFU)] = Field(
-        default=None,
-        description="Bound on the model FLOPs utilization (MFU), from 0 to 1.",
+        default=None, description="Bound on the model FLOPs utilization (MFU), from 0 to 1."
     )
     samples_per_s: Annotated[Threshold | None, Bound("1")] = Field(
         default=None, description="Bound on the total throughput in samples per second."
@@ -156,8 +153,7 @@ class CollectiveSection(Section):
     )
     algorithm: str = Field(
         default="auto",
-        description="Algorithm of each operation, joined with ' + '. `auto` selects the"
-        " fastest.",
+        description="Algorithm of each operation, joined with ' + '. `auto` selects the fastest.",
         examples=["ring", "chain + chain"],
     )
     protocol: str | None = Field(
@@ -170,13 +166,10 @@ class CollectiveSection(Section):
     )
     servers: Degree | None = Field(
         default=None,
-        description="Number of parameter servers in a sharded push or pull. Default:"
-        " one per rank.",
+        description="Number of parameter servers in a sharded push or pull. Default: one per rank.",
     )
     calls: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
-        default=1,
-        description="Number of consecutive calls into which the message is split"
-        " evenly.",
+        default=1, description="Number of consecutive calls into which the message is split evenly."
     )
     ring_order: Annotated[RingOrder, Order()] = Field(
         default="auto",

@@ -12,15 +12,8 @@ from rehearsal.models.adapters import Matrices, Targets
 from rehearsal.models.catalogue import Family, Kernels
 from rehearsal.models.quantization import Quantization
 from rehearsal.models.transformer_shape import Attention
-from rehearsal.simulator.planning.tables.section import (
-    Dimension,
-    DimensionOrNone,
-    Section,
-)
-from rehearsal.simulator.planning.tables.value_types import (
-    MAX_CAPACITY,
-    MAX_LAYERS,
-)
+from rehearsal.simulator.planning.tables.section import Dimension, DimensionOrNone, Section
+from rehearsal.simulator.planning.tables.value_types import MAX_CAPACITY, MAX_LAYERS
 from rehearsal.topologies.section import Parsed, Refusal, shown
 
 _MOST_TARGETS = 100
@@ -66,8 +59,7 @@ class ModelSection(Section):
     )
     family: Family | None = Field(
         default=None,
-        description="Architecture family of a custom model whose dimensions are set in"
-        " this table.",
+        description="Architecture family of a custom model whose dimensions are set in this table.",
     )
     file: str | None = Field(
         default=None,
@@ -79,16 +71,12 @@ class ModelSection(Section):
         default=None, description="Number of transformer layers."
     )
     hidden: Dimension | None = Field(default=None, description="Hidden size.")
-    heads: Dimension | None = Field(
-        default=None, description="Number of attention heads."
-    )
+    heads: Dimension | None = Field(default=None, description="Number of attention heads.")
     kv_heads: Dimension | None = Field(
-        default=None,
-        description="Number of key-value heads for grouped-query attention (GQA).",
+        default=None, description="Number of key-value heads for grouped-query attention (GQA)."
     )
     head_width: Dimension | None = Field(
-        default=None,
-        description="Dimension of each attention head. Default: hidden / heads.",
+        default=None, description="Dimension of each attention head. Default: hidden / heads."
     )
     feed_forward: Dimension | None = Field(
         default=None, description="Intermediate size of the MLP."
@@ -164,22 +152,19 @@ class ModelSection(Section):
         " true, except for vision transformers, whose inputs have no padding.",
     )
     experts: Dimension | None = Field(
-        default=None,
-        description="Number of routed experts per mixture-of-experts (MoE) layer.",
+        default=None, description="Number of routed experts per mixture-of-experts (MoE) layer."
     )
     top_k: Dimension | None = Field(
         default=None, description="Number of experts that each token is routed to."
     )
     expert_feed_forward: Dimension | None = Field(
-        default=None,
-        description="Intermediate size of each expert. Default: `feed_forward`.",
+        default=None, description="Intermediate size of each expert. Default: `feed_forward`."
     )
     shared_experts: DimensionOrNone | None = Field(
         default=None, description="Number of shared experts, which process every token."
     )
     dense_layers: DimensionOrNone | None = Field(
-        default=None,
-        description="Number of initial layers with a dense MLP instead of experts.",
+        default=None, description="Number of initial layers with a dense MLP instead of experts."
     )
     capacity_factor: Annotated[float, Field(gt=0, le=MAX_CAPACITY)] | None = Field(
         default=None,
@@ -194,8 +179,7 @@ class ModelSection(Section):
     )
     kv_rank: Dimension | None = Field(
         default=None,
-        description="Multi-head latent attention (MLA): rank of the key-value"
-        " compression.",
+        description="Multi-head latent attention (MLA): rank of the key-value compression.",
     )
     plain_width: Dimension | None = Field(
         default=None,
@@ -208,8 +192,7 @@ class ModelSection(Section):
         " head with RoPE.",
     )
     value_width: Dimension | None = Field(
-        default=None,
-        description="Multi-head latent attention (MLA): value dimensions per head.",
+        default=None, description="Multi-head latent attention (MLA): value dimensions per head."
     )
     mtp_layers: Annotated[int, Field(ge=0, le=MAX_LAYERS)] | None = Field(
         default=None,

@@ -29,12 +29,7 @@ Topology = Literal[
     "file",
 ]
 NodeTopology = Literal[
-    "switch",
-    "full",
-    "nvlink-pairs",
-    "hybrid-cube-mesh",
-    "pcie-single-root",
-    "pcie-dual-root",
+    "switch", "full", "nvlink-pairs", "hybrid-cube-mesh", "pcie-single-root", "pcie-dual-root"
 ]
 RingOrder = Literal["auto", "rank"] | tuple[int, ...]
 AdaptersOn = Literal["switch", "socket"]

@@ -43,8 +43,7 @@ class ParallelismSection(SettledSection):
     )
     data: Degree = Field(
         default=DERIVED,
-        description="Data-parallel (DP) size. Default: GPU count / (tensor * context *"
-        " pipeline).",
+        description="Data-parallel (DP) size. Default: GPU count / (tensor * context * pipeline).",
         json_schema_extra=without_default,
     )
     expert: Degree = Field(
@@ -186,9 +185,7 @@ class ParallelismSection(SettledSection):
         " what 1F1B needs (`pipeline` micro-batches per rank).",
     )
     stages: (
-        Annotated[
-            tuple[Annotated[int, Field(ge=0, le=MAX_LAYERS)], ...], Field(strict=False)
-        ]
+        Annotated[tuple[Annotated[int, Field(ge=0, le=MAX_LAYERS)], ...], Field(strict=False)]
         | None
     ) = Field(
         default=None,
@@ -233,9 +230,7 @@ class ParallelismSection(SettledSection):
         " projection, and `all-but-qkv` saves only each layer's input and its Q, K and"
         " V (both from MaxText). `full` saves only each layer's input.",
     )
-    recompute_modules: (
-        Annotated[tuple[RecomputedModule, ...], Field(strict=False)] | None
-    ) = Field(
+    recompute_modules: Annotated[tuple[RecomputedModule, ...], Field(strict=False)] | None = Field(
         default=None,
         min_length=1,
         description="Modules that `selective` checkpointing recomputes, by their names"

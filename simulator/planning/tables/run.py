@@ -7,11 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.simulator.planning.tables.value_types import (
-    MAX_AMOUNT,
-    MAX_LAYERS,
-    Quantity,
-)
+from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS, Quantity
 from rehearsal.topologies.units import parse_quantity
 
 _Amount = Annotated[float, Field(gt=0, le=MAX_AMOUNT)]
@@ -24,21 +20,16 @@ class RunSection(Section):
 
     tokens: _Amount | None = Field(
         default=None,
-        description="Run length in tokens. Set exactly one of tokens, samples, epochs"
-        " and steps.",
+        description="Run length in tokens. Set exactly one of tokens, samples, epochs and steps.",
         examples=[300e9],
     )
     samples: _Amount | None = Field(default=None, description="Run length in samples.")
     epochs: _Amount | None = Field(
         default=None, description="Run length in epochs. Requires `dataset`."
     )
-    steps: _Amount | None = Field(
-        default=None, description="Run length in optimizer steps."
-    )
+    steps: _Amount | None = Field(default=None, description="Run length in optimizer steps.")
     dataset: _Amount | None = Field(
-        default=None,
-        description="Dataset size in samples per epoch.",
-        examples=[1281167],
+        default=None, description="Dataset size in samples per epoch.", examples=[1281167]
     )
     price: _Price | None = Field(
         default=None,
@@ -64,8 +55,7 @@ class RunSection(Section):
     )
     host_power: _Share = Field(
         default=0.5,
-        description="Power draw of hosts, NICs and fans, as a fraction of the GPUs'"
-        " power draw.",
+        description="Power draw of hosts, NICs and fans, as a fraction of the GPUs' power draw.",
     )
     cooling: _Share = Field(
         default=0.2,
@@ -77,11 +67,8 @@ class RunSection(Section):
         description="Electricity grid region, which determines the carbon intensity.",
         json_schema_extra={"catalogue": "regions"},
     )
-    carbon_intensity: Annotated[float | None, Quantity("kg", is_positive=False)] = (
-        Field(
-            default=None,
-            description="CO2-equivalent emissions per kWh, instead of `region`.",
-        )
+    carbon_intensity: Annotated[float | None, Quantity("kg", is_positive=False)] = Field(
+        default=None, description="CO2-equivalent emissions per kWh, instead of `region`."
     )
     node_mtbf: Annotated[float, Quantity("s")] = Field(
         default=22_809_600.0,

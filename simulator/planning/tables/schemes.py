@@ -151,9 +151,7 @@ SPECS: Mapping[Scheme, SchemeSpec] = {
         pushes_per_update=lambda _, workers: workers,
     ),
     "asynchronous": SchemeSpec(
-        keys=(*_PUSHING, "softsync"),
-        survives_restart=_always,
-        never_waits=_always,
+        keys=(*_PUSHING, "softsync"), survives_restart=_always, never_waits=_always
     ),
     "downpour": SchemeSpec(
         keys=(*_PUSHING, "n_push", "n_fetch"),
@@ -175,21 +173,15 @@ SPECS: Mapping[Scheme, SchemeSpec] = {
         variable_messages=lambda keys: ("pull", "broadcast") if keys.bound else (),
     ),
     "backup-workers": SchemeSpec(
-        keys=(*_PUSHING, "backups"),
-        pushes_per_update=lambda keys, workers: workers - keys.backups,
+        keys=(*_PUSHING, "backups"), pushes_per_update=lambda keys, workers: workers - keys.backups
     ),
     "elastic-averaging": SchemeSpec(
         keys=(*_WORKERS, *_SERVERS, "period", "centre", "prefetch", "neighbors"),
         survives_restart=lambda keys: keys.has_central_servers,
         never_waits=_always,
     ),
-    "local-sgd": SchemeSpec(
-        keys=(*_MEANS, "groups", "global_period", "synchronous_share"),
-    ),
-    "diloco": SchemeSpec(
-        keys=(*_MEANS, "fragments", "overlap_steps"),
-        has_outer_step=True,
-    ),
+    "local-sgd": SchemeSpec(keys=(*_MEANS, "groups", "global_period", "synchronous_share")),
+    "diloco": SchemeSpec(keys=(*_MEANS, "fragments", "overlap_steps"), has_outer_step=True),
     "asynchronous-diloco": SchemeSpec(
         keys=(*_WORKERS, *_SERVERS, "period", "quorum", "grace", "dynamic_steps"),
         has_outer_step=True,
@@ -200,14 +192,10 @@ SPECS: Mapping[Scheme, SchemeSpec] = {
         runs_multi_device=False,
         survives_restart=lambda keys: keys.exchanges_in_background,
         never_waits=lambda keys: keys.exchanges_in_background,
-        variable_messages=lambda keys: (
-            ("send",) if keys.exchanges_in_background else ()
-        ),
+        variable_messages=lambda keys: ("send",) if keys.exchanges_in_background else (),
     ),
     "hogwild": SchemeSpec(
-        keys=("writes", "support", "latency"),
-        shares_memory=True,
-        never_waits=_always,
+        keys=("writes", "support", "latency"), shares_memory=True, never_waits=_always
     ),
     "project-adam": SchemeSpec(
         keys=(*_WORKERS, *_SERVERS, "n_push", "copies", "threads"),

@@ -8,11 +8,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Self
 
-from pydantic import (
-    Field,
-    ModelWrapValidatorHandler,
-    model_validator,
-)
+from pydantic import Field, ModelWrapValidatorHandler, model_validator
 
 from rehearsal.simulator.planning.tables.value_types import MAX_DEVICES, MAX_DIMENSION
 from rehearsal.topologies.section import Section

@@ -7,11 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from rehearsal.simulator.planning.tables.section import Degree, Dimension, Section
-from rehearsal.simulator.planning.tables.value_types import (
-    MAX_AMOUNT,
-    MAX_LAYERS,
-    Quantity,
-)
+from rehearsal.simulator.planning.tables.value_types import MAX_AMOUNT, MAX_LAYERS, Quantity
 
 _Width = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 
@@ -23,8 +19,7 @@ class SimilaritySearchSection(Section):
         description="Number of vectors in the index.", examples=[5e8]
     )
     dimension: _Width = Field(
-        description="Vector dimension, after any dimensionality reduction.",
-        examples=[96],
+        description="Vector dimension, after any dimensionality reduction.", examples=[96]
     )
     code_bytes: _Width = Field(
         description="Product quantization (PQ) code size in bytes per vector; one byte"
@@ -32,13 +27,11 @@ class SimilaritySearchSection(Section):
         examples=[8],
     )
     cells: Dimension = Field(
-        description="Number of inverted lists (cells of the coarse quantizer); nlist in"
-        " Faiss.",
+        description="Number of inverted lists (cells of the coarse quantizer); nlist in Faiss.",
         examples=[262144],
     )
     probes: Dimension = Field(
-        description="Number of inverted lists scanned per query; nprobe in Faiss.",
-        examples=[64],
+        description="Number of inverted lists scanned per query; nprobe in Faiss.", examples=[64]
     )
     multi_index: bool = Field(
         default=False,
@@ -59,9 +52,7 @@ class SimilaritySearchSection(Section):
         " polysemous codes. Default: no filter.",
     )
     batch: _Width = Field(default=10_000, description="Queries per batch.")
-    k: _Width = Field(
-        default=10, description="Number of nearest neighbours returned per query."
-    )
+    k: _Width = Field(default=10, description="Number of nearest neighbours returned per query.")
     shards: Degree | None = Field(
         default=None,
         description="Number of GPUs across which the index is sharded. The remaining"
@@ -70,12 +61,10 @@ class SimilaritySearchSection(Section):
     )
     id_bytes: Annotated[int, Field(ge=0, le=64)] = Field(
         default=8,
-        description="Bytes per vector ID in GPU memory; 0 if the IDs are stored on the"
-        " host.",
+        description="Bytes per vector ID in GPU memory; 0 if the IDs are stored on the host.",
     )
     tables: bool = Field(
-        default=False,
-        description="Whether precomputed distance tables are kept in GPU memory.",
+        default=False, description="Whether precomputed distance tables are kept in GPU memory."
     )
     scan_rate: Annotated[float | None, Quantity("B/s")] = Field(
         default=None,

@@ -15,15 +15,9 @@ Time = Annotated[float, Quantity("s")]
 class StageTimesSection(Section):
     """Profiled times per micro-batch and pipeline rank; they replace estimates."""
 
-    forward: Time = Field(
-        description="Forward time (F), summed over the rank's virtual stages."
-    )
-    backward_input: Time = Field(
-        description="Backward time for the input gradients (I)."
-    )
-    backward_weight: Time = Field(
-        description="Backward time for the weight gradients (W)."
-    )
+    forward: Time = Field(description="Forward time (F), summed over the rank's virtual stages.")
+    backward_input: Time = Field(description="Backward time for the input gradients (I).")
+    backward_weight: Time = Field(description="Backward time for the weight gradients (W).")
     transfer: Time = Field(description="Time to send an activation to the next stage.")
     optimizer: Time | None = Field(
         default=None, description="Time of the optimizer step. Default: estimated."

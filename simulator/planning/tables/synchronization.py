@@ -105,8 +105,7 @@ class SynchronizationSection(Section):
         " all-reduce gradients in every step.",
     )
     n_fetch: _Steps = Field(
-        default=1,
-        description="Number of steps between two parameter pulls of a worker.",
+        default=1, description="Number of steps between two parameter pulls of a worker."
     )
     portions: Degree | None = Field(
         default=None,
@@ -129,8 +128,7 @@ class SynchronizationSection(Section):
         " slowest workers.",
     )
     period: _Steps = Field(
-        default=1,
-        description="Number of local steps between parameter synchronizations.",
+        default=1, description="Number of local steps between parameter synchronizations."
     )
     groups: Degree | None = Field(
         default=None,
@@ -235,12 +233,10 @@ class SynchronizationSection(Section):
         " use error feedback.",
     )
     compression_rank: Degree = Field(
-        default=1,
-        description="Rank of the PowerSGD approximation of each gradient matrix.",
+        default=1, description="Rank of the PowerSGD approximation of each gradient matrix."
     )
     compression_share: Annotated[float, Field(gt=0, le=1)] = Field(
-        default=0.01,
-        description="Fraction of the gradient elements that top-k and random-k send.",
+        default=0.01, description="Fraction of the gradient elements that top-k and random-k send."
     )
     compression_between_nodes: bool = Field(
         default=False,
@@ -255,13 +251,11 @@ class SynchronizationSection(Section):
     )
     overlap: bool = Field(
         default=True,
-        description="Whether the reduction of gradient buckets overlaps with the"
-        " backward pass.",
+        description="Whether the reduction of gradient buckets overlaps with the backward pass.",
     )
     bucket: Annotated[float, Quantity("B")] = Field(
         default=25e6,
-        description="Gradient bucket size per all-reduce or push (bucket_cap_mb in"
-        " PyTorch DDP).",
+        description="Gradient bucket size per all-reduce or push (bucket_cap_mb in PyTorch DDP).",
         json_schema_extra={"default": "25 MB"},
     )
     ring_order: Annotated[RingOrder, Order()] = Field(

@@ -148,8 +148,7 @@ class TrainingSection(Section):
         " are the layers' inputs.",
     )
     history: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
-        default=10,
-        description="History size of the L-BFGS optimizer.",
+        default=10, description="History size of the L-BFGS optimizer."
     )
     loss_copies: Annotated[int, Field(ge=1, le=MAX_LAYERS)] = Field(
         default=1,
@@ -193,8 +192,7 @@ class TrainingSection(Section):
     )
     cuda_graph: bool = Field(
         default=False,
-        description="Whether the step is captured in a CUDA graph and launched as a"
-        " whole.",
+        description="Whether the step is captured in a CUDA graph and launched as a whole.",
     )
     launch_blocking: bool = Field(
         default=False,

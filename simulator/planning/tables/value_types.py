@@ -20,55 +20,23 @@ from rehearsal.topologies.units import exact_quantity
 __all__ = ["Quantity", "shown"]  # declared below `simulator`, for profiles too
 
 Precision = Literal[
-    "fp16",
-    "bf16",
-    "fp32",
-    "tf32",
-    "fp8",
-    "fp8-block",
-    "mxfp8",
-    "nvfp4",
-    "fixed16",
-    "fixed8",
+    "fp16", "bf16", "fp32", "tf32", "fp8", "fp8-block", "mxfp8", "nvfp4", "fixed16", "fixed8"
 ]
 Quantized = Literal["all", "experts", "dense"]
 GradientPrecision = Literal["fp32", "fp16", "bf16", "fixed16", "fixed8"]
 ConvolutionAlgorithm = Literal[
     "auto", "direct", "gemm", "implicit-gemm", "winograd", "fft", "cudnn-5.0"
 ]
-Optimizer = Literal[
-    "adam",
-    "adam-8bit",
-    "adafactor",
-    "adagrad",
-    "lbfgs",
-    "momentum",
-    "muon",
-    "sgd",
-]
+Optimizer = Literal["adam", "adam-8bit", "adafactor", "adagrad", "lbfgs", "momentum", "muon", "sgd"]
 Schedule = Literal[
-    "1f1b",
-    "gpipe",
-    "interleaved",
-    "zb-h1",
-    "zb-h2",
-    "zb-v",
-    "zb-auto",
-    "dualpipe",
-    "dualpipe-v",
+    "1f1b", "gpipe", "interleaved", "zb-h1", "zb-h2", "zb-v", "zb-auto", "dualpipe", "dualpipe-v"
 ]
 Order = Literal["tensor-data-pipeline", "tensor-pipeline-data"]
 ORDERS: tuple[Order, ...] = get_args(Order)
 Balance = Literal["layers", "time"]
 ContextMethod = Literal["ring", "all-gather", "ulysses"]
 Recompute = Literal[
-    "none",
-    "selective",
-    "operators",
-    "compiled-operators",
-    "feed-forward",
-    "all-but-qkv",
-    "full",
+    "none", "selective", "operators", "compiled-operators", "feed-forward", "all-but-qkv", "full"
 ]
 RECOMPUTED: tuple[Recompute, ...] = get_args(Recompute)
 BY_OPERATORS = frozenset(RECOMPUTED) - {"none", "selective", "full"}
@@ -109,15 +77,7 @@ DenseScheme = Literal["all-at-once", "in-turn", "in-slices"]
 DenseUpdates = Literal["once", "each-portion"]
 Gather = Literal["layer", "weight"]
 Payload = Literal["fp32", "fp16", "bf16", "int8", "int4"]
-Compression = Literal[
-    "fp16",
-    "bf16",
-    "sign",
-    "one-bit",
-    "top-k",
-    "random-k",
-    "power-sgd",
-]
+Compression = Literal["fp16", "bf16", "sign", "one-bit", "top-k", "random-k", "power-sgd"]
 Exchange = Literal["d-psgd", "sgp", "ad-psgd"]
 Writes = Literal["free", "in-turn", "locked"]
 Centre = Literal["servers", "neighbors"]
@@ -169,18 +129,13 @@ ELSEWHERE: dict[str, dict[str, str]] = {
         "zero-2": "parallelism.zero = 2",
         "zero-3": "parallelism.zero = 3",
         "fsdp": "parallelism.zero = 3",
-    },
+    }
 }
 
 _BOUNDS = {"s": "< 60 s", "B": "< 80 GB", "1": "> 0.4"}
 
 
-_HOLDS = {
-    "<": operator.lt,
-    "<=": operator.le,
-    ">": operator.gt,
-    ">=": operator.ge,
-}
+_HOLDS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _THRESHOLD = re.compile(r"(<=|>=|<|>)\s*(.*)", re.DOTALL)
 
 
@@ -232,9 +187,7 @@ class Bound(Parsed):
         value = quantity_of(match[2], self.unit, example)
         if value > self.most:
             problem = f"{shown(text)} is {value:.0%}"
-            raise Refusal(
-                problem, f'write "{comparison} {match[2]} %" for a percentage'
-            )
+            raise Refusal(problem, f'write "{comparison} {match[2]} %" for a percentage')
         return Threshold(
             comparison,  # type: ignore[arg-type]  # the pattern admits no other
             value,

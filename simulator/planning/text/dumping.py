@@ -44,9 +44,7 @@ def to_toml(
 
 
 def toml_lines(
-    mapping: Mapping[str, Any],
-    comments: Mapping[str, str] | None = None,
-    path: str = "",
+    mapping: Mapping[str, Any], comments: Mapping[str, str] | None = None, path: str = ""
 ) -> Iterator[str]:
     """Lines of `to_toml`; `path` is the prefix of the keys, such as `cluster.`."""
     tables = {k: v for k, v in mapping.items() if isinstance(v, Mapping)}

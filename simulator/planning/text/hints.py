@@ -8,18 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.tables.aliases import (
-    ALIASES,
-    canonical_key,
-    spellings,
-)
-from rehearsal.simulator.planning.tables.index import (
-    ARRAYS,
-    SECTIONS,
-    keys_in,
-    plan_keys,
-    table_of,
-)
+from rehearsal.simulator.planning.tables.aliases import ALIASES, canonical_key, spellings
+from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, keys_in, plan_keys, table_of
 from rehearsal.simulator.planning.tables.value_types import shown
 from rehearsal.simulator.planning.text.positions import key_path
 from rehearsal.simulator.planning.text.synonyms import advice_on, key_of
@@ -120,9 +110,7 @@ def unknown_path(key: str) -> Fault:
     """Fault of a dotted key that no plan has."""
     if key in SECTIONS:
         listed = ", ".join(f"{key}.{name}" for name in keys_in(key)[:2])
-        return Fault(
-            key, "is a table, not a key", f"use one of its keys: {listed}, ..."
-        )
+        return Fault(key, "is a table, not a key", f"use one of its keys: {listed}, ...")
     table, _, name = key.rpartition(".")
     known = table if table in SECTIONS else ""
     remedy = "`simulate schema --markdown` lists all keys"

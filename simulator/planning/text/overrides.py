@@ -59,9 +59,7 @@ def parse_override(text: str, option: str = "--set") -> Override:
 def overrides_from(values: Mapping[str, Any]) -> list[Override]:
     """Overrides given as dotted keys in Python or in a score file."""
     pairs = builtin(values).items()
-    return [
-        Override(canonical_key(k), v, f"override {k}={shown(v)}", k) for k, v in pairs
-    ]
+    return [Override(canonical_key(k), v, f"override {k}={shown(v)}", k) for k, v in pairs]
 
 
 def overridden(
@@ -79,12 +77,7 @@ def overridden(
         if earlier.written != override.written:
             problem = f"sets the same key as {earlier.given}"
             faults.append(
-                Fault(
-                    override.written,
-                    problem,
-                    "remove one of them",
-                    given=override.given,
-                )
+                Fault(override.written, problem, "remove one of them", given=override.given)
             )
         *tables, name = override.key.split(".")
         table = content

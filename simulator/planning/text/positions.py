@@ -70,6 +70,4 @@ def key_path(key: str) -> KeyPath:
     ('cluster', 'background', 1, 'rate')
     """
     names = re.findall(r"'[^']*'|\"[^\"]*\"|[^.\[]+|\[\d+\]", key)
-    return tuple(
-        int(name[1:-1]) if name.startswith("[") else name.strip("'\"") for name in names
-    )
+    return tuple(int(name[1:-1]) if name.startswith("[") else name.strip("'\"") for name in names)

@@ -24,11 +24,7 @@ from rehearsal.simulator.planning.text.overrides import Override, given_by, over
 from rehearsal.simulator.planning.text.positions import KeyPath, Place, finder, key_path
 from rehearsal.simulator.planning.text.spelling import model_name, printable, respelled
 from rehearsal.simulator.planning.text.syntax import syntax_fault
-from rehearsal.simulator.planning.text.validation_messages import (
-    faults_of,
-    missing,
-    not_a_table,
-)
+from rehearsal.simulator.planning.text.validation_messages import faults_of, missing, not_a_table
 
 _TOP = frozenset(keys_in(""))
 
@@ -93,9 +89,7 @@ def read_mapping(path: str | os.PathLike[str]) -> tuple[str, dict[str, Any]]:
 
 
 def read_sections(
-    mapping: Mapping[str, Any],
-    overrides: Sequence[Override] = (),
-    kind: Kind = TRAINING,
+    mapping: Mapping[str, Any], overrides: Sequence[Override] = (), kind: Kind = TRAINING
 ) -> dict[str, Any]:
     """Arguments of a `Plan`: its sections, each valid in itself.
 
@@ -114,9 +108,7 @@ def read_sections(
         elif name in kind.foreign:
             tables = set(kind.required) - {"cluster"}
             remedy = kind.remedy if tables & content.keys() else kind.wanted
-            faults.append(
-                Fault(name, "this table belongs to a different kind of plan", remedy)
-            )
+            faults.append(Fault(name, "this table belongs to a different kind of plan", remedy))
         elif name in _TOP:
             faults += _read_section(name, value, sections)
         else:

@@ -23,9 +23,7 @@ if TYPE_CHECKING:
 _THE_SAME = frozenset({"precision", "gradient_precision", "optimizer"})
 
 
-def respelled(
-    table: str, values: Mapping[str, Any], error: ValidationError
-) -> dict[str, Any]:
+def respelled(table: str, values: Mapping[str, Any], error: ValidationError) -> dict[str, Any]:
     """Values of a table, as we spell them wherever an error is one of spelling.
 
     Args:

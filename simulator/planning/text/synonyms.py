@@ -55,9 +55,7 @@ KEYS: dict[str, tuple[str, ...]] = {
         *("ep_size", "ep_degree", "expert_parallel", "expert_parallelism"),
         "expert_parallel_degree",
     ),
-    "parallelism.expert_tensor": (
-        *("expert_tensor_parallel_degree", "moe_tensor_parallel_size"),
-    ),
+    "parallelism.expert_tensor": (*("expert_tensor_parallel_degree", "moe_tensor_parallel_size"),),
     "parallelism.zero": ("zero_optimization", "stage", "sharding_strategy", "sharding"),
     "parallelism.shard": (
         *("data_parallel_shard_degree", "dp_shard", "shard_size", "hsdp"),
@@ -179,9 +177,7 @@ VALUES: dict[str, dict[str, str]] = {
     "optimizer": {
         **dict.fromkeys(("adamw", "fusedadam", "fused_adam"), "adam"),
         **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adam"),
-        **dict.fromkeys(
-            ("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit"), "adam-8bit"
-        ),
+        **dict.fromkeys(("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit"), "adam-8bit"),
     },
     "library": {
         **dict.fromkeys(("megatron", "megatron_core", "mcore"), "megatron-lm"),
@@ -209,8 +205,7 @@ VALUES: dict[str, dict[str, str]] = {
     },
     "attention": {
         **dict.fromkeys(
-            ("flash_attention", "flash_attention_2", "flash_attn", "sdpa", "fused"),
-            "flash",
+            ("flash_attention", "flash_attention_2", "flash_attn", "sdpa", "fused"), "flash"
         ),
         **dict.fromkeys(("eager", "math", "standard", "unfused"), "materialized"),
     },

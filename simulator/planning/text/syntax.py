@@ -7,9 +7,7 @@ import re
 from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.tables.value_types import shown
 
-_AT = re.compile(
-    r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL
-)
+_AT = re.compile(r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", re.DOTALL)
 _KEY_VALUE = re.compile(r"\s*+([^=#\[\]]++)=(.*)")
 _HUGE_NUMBER = re.compile(r"\d{4301}")
 
@@ -56,15 +54,7 @@ def _advice(message: str, line: str) -> tuple[str, str, bool]:
         return f"the string {shown(value)} is not quoted", quoted, False
     if message.startswith("Expected '=' after a key"):
         name, _, value = line.strip().partition(":")
-        return (
-            "expected '=' after the key",
-            f"set {name} = {value.strip() or 'VALUE'}",
-            False,
-        )
+        return ("expected '=' after the key", f"set {name} = {value.strip() or 'VALUE'}", False)
     if message == "Invalid statement":
-        return (
-            "expected a [table] header or KEY = VALUE",
-            "comments begin with #",
-            False,
-        )
+        return ("expected a [table] header or KEY = VALUE", "comments begin with #", False)
     return f"{message[:1].lower()}{message[1:]}", "", False

@@ -10,12 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, get_args
 
 from rehearsal.simulator.errors import Fault
-from rehearsal.simulator.planning.tables.index import (
-    ARRAYS,
-    SECTIONS,
-    keys_in,
-    table_of,
-)
+from rehearsal.simulator.planning.tables.index import ARRAYS, SECTIONS, keys_in, table_of
 from rehearsal.simulator.planning.tables.value_types import ELSEWHERE, PLANNED, shown
 from rehearsal.simulator.planning.text.hints import (
     MOST_LISTED,
@@ -88,9 +83,7 @@ def not_a_table(table: str, value: object) -> Fault:
     known = keys_in(table)
     more = ", ..." if len(known) > MOST_LISTED else ""
     keys = ", ".join(known[:MOST_LISTED]) + more
-    return Fault(
-        table, f"expected a table, got {shown(value)}", f"its keys are: {keys}"
-    )
+    return Fault(table, f"expected a table, got {shown(value)}", f"its keys are: {keys}")
 
 
 def faults_of(table: str, error: ValidationError) -> Iterator[Fault]:
@@ -165,17 +158,13 @@ def _array(key: str, value: object, _: _Context) -> Fault:
     if name in ARRAYS:
         problem = f"expected an array of tables, got {shown(value)}"
         return Fault(key, problem, f"start each entry with [[{name}]]")
-    return Fault(
-        key, f"expected an array, got {shown(value)}", f"for example, {_ARRAYS[name]}"
-    )
+    return Fault(key, f"expected an array, got {shown(value)}", f"for example, {_ARRAYS[name]}")
 
 
 def _too_long(key: str, value: Any, context: _Context) -> Fault:
     is_tables = table_of(key) in ARRAYS
     what = "tables" if is_tables else "numbers"
-    return Fault(
-        key, f"expected at most {context['max_length']} {what}, got {len(value)}"
-    )
+    return Fault(key, f"expected at most {context['max_length']} {what}, got {len(value)}")
 
 
 _MESSAGES: dict[str, _Message] = {

@@ -17,12 +17,7 @@ from rehearsal.simulator.lowering.replicas.states import kept_precision
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.sample_lengths import useful_fill
 from rehearsal.simulator.planning.tables.index import RunSection
-from rehearsal.simulator.prediction.budget.failures import (
-    Risk,
-    best_interval,
-    stretch,
-    waiting,
-)
+from rehearsal.simulator.prediction.budget.failures import Risk, best_interval, stretch, waiting
 from rehearsal.simulator.prediction.budget.hardware import (
     num_servers,
     power_of,
@@ -186,9 +181,7 @@ def num_steps(plan: Plan) -> int:
         return ceil(run.steps)
     samples = run.samples
     if run.tokens is not None:
-        samples = (
-            run.tokens / plan.build_model().tokens_per_sample / useful_fill(plan).tokens
-        )
+        samples = run.tokens / plan.build_model().tokens_per_sample / useful_fill(plan).tokens
     if run.epochs is not None and run.dataset is not None:
         samples = run.epochs * run.dataset
     assert samples is not None

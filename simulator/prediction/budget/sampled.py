@@ -12,9 +12,7 @@ from rehearsal.topologies.units import Seconds
 _MOST = 5_000  # failures; beyond, the rest of a run goes on at their pace
 
 
-def sampled_time(
-    training: Seconds, interval: Seconds, risk: Risk, seed: int
-) -> Seconds:
+def sampled_time(training: Seconds, interval: Seconds, risk: Risk, seed: int) -> Seconds:
     """Time of a run from its first step to its last checkpoint [s].
 
     Args:

@@ -87,9 +87,7 @@ def _name_faults(collective: CollectiveSection) -> Iterator[Fault]:
             yield Fault("collective.algorithm", problem, choices(algorithm, names))
 
 
-def _rank_faults(
-    collective: CollectiveSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def _rank_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
     devices = cluster.num_devices
     ranks = collective.ranks or devices
     if ranks > devices:
@@ -105,14 +103,10 @@ def _rank_faults(
         rows = candidates(pattern, algorithm)
         why = [row.allows(ranks, options) for row in rows]
         if all(why):
-            yield Fault(
-                "collective.algorithm", why[0], "choose another algorithm, or 'auto'"
-            )
+            yield Fault("collective.algorithm", why[0], "choose another algorithm, or 'auto'")
 
 
-def _order_faults(
-    collective: CollectiveSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def _order_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
     order = collective.ring_order
     if order != "auto" and not cluster.has_graph:
         problem = 'has no effect, because topology = "switch" is non-blocking'
@@ -121,9 +115,7 @@ def _order_faults(
     yield from order_faults(order, cluster.nodes, "collective")
 
 
-def _protocol_faults(
-    collective: CollectiveSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def _protocol_faults(collective: CollectiveSection, cluster: ClusterSection) -> Iterator[Fault]:
     if collective.protocol is None:
         return
     built = build_cluster(cluster)

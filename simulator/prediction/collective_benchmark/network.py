@@ -14,11 +14,7 @@ import numpy as np
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Algorithm, Pattern
 from rehearsal.simulator.cost_models.collectives.table import TABLE
-from rehearsal.simulator.engines.mapping.cables import (
-    has_switches,
-    ideal_clusters,
-    lower_bound,
-)
+from rehearsal.simulator.engines.mapping.cables import has_switches, ideal_clusters, lower_bound
 from rehearsal.simulator.engines.mapping.domains import in_domains
 from rehearsal.simulator.engines.mapping.hosts import Hosts
 from rehearsal.simulator.engines.mapping.mesh import Group, Mesh
@@ -28,19 +24,11 @@ from rehearsal.simulator.engines.mapping.traffic_builder import TrafficBuilder
 from rehearsal.simulator.engines.network import Router, Traffic
 from rehearsal.simulator.errors import Infeasible
 from rehearsal.simulator.prediction.collective_benchmark.checks import options_of, parts
-from rehearsal.simulator.prediction.collective_benchmark.parts import (
-    CollectivePart,
-    alone,
-    asked,
-)
+from rehearsal.simulator.prediction.collective_benchmark.parts import CollectivePart, alone, asked
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.prediction.contention import simulate_row
 from rehearsal.simulator.prediction.effort import check_routing_effort
-from rehearsal.simulator.prediction.results.links import (
-    approximation,
-    busiest_of,
-    network_json,
-)
+from rehearsal.simulator.prediction.results.links import approximation, busiest_of, network_json
 from rehearsal.simulator.pricing.choice import algorithm_on_graph, choose
 from rehearsal.simulator.pricing.textbook import AUTO, Way
 from rehearsal.simulator.primitives.mesh import Degrees
@@ -124,9 +112,7 @@ def run(
     except GraphError as error:
         raise Infeasible(str(error)) from None
     times = _times(plan, builder, [way.traffic for way in ways])
-    found = tuple(
-        _part(plan, builder, way, time) for way, time in zip(ways, times, strict=True)
-    )
+    found = tuple(_part(plan, builder, way, time) for way, time in zip(ways, times, strict=True))
     for way in ways:
         carried += calls * way.traffic.bytes_on_links()
     approximate = (
@@ -134,11 +120,7 @@ def run(
         for way in ways
         if not way.traffic.is_exact
     )
-    network = CollectiveNetwork(
-        builder=builder,
-        link_bytes=carried,
-        approximate=tuple(approximate),
-    )
+    network = CollectiveNetwork(builder=builder, link_bytes=carried, approximate=tuple(approximate))
     return found, network
 
 
@@ -179,9 +161,7 @@ def _builder(plan: CollectivePlan, profile: Profile, seed: int) -> TrafficBuilde
     )
 
 
-def _usual(
-    plan: CollectivePlan, profile: Profile, router: Router, message: Message
-) -> str:
+def _usual(plan: CollectivePlan, profile: Profile, router: Router, message: Message) -> str:
     """Algorithm that the devices' library takes."""
     options = options_of(plan.collective, plan.cluster)
     pattern: Pattern = message.pattern  # type: ignore[assignment]  # no send
@@ -223,15 +203,11 @@ def _way(
     return _Way(TABLE[pattern, algorithm], traffic)
 
 
-def _times(
-    plan: CollectivePlan, builder: TrafficBuilder, row: list[Traffic]
-) -> list[Seconds]:
+def _times(plan: CollectivePlan, builder: TrafficBuilder, row: list[Traffic]) -> list[Seconds]:
     """Time of each part, all its calls together [s]."""
     calls, background = plan.collective.calls, plan.cluster.background
     if not background:
         return [calls * traffic.isolated_time() for traffic in row]
     every = [traffic for traffic in row for _ in range(calls)]
     end = simulate_row(every, background, builder)
-    return [
-        after - before for before, after in pairwise([0.0, *end[calls - 1 :: calls]])
-    ]
+    return [after - before for before, after in pairwise([0.0, *end[calls - 1 :: calls]])]

@@ -15,12 +15,7 @@ from rehearsal.simulator.prediction.collective_benchmark.checks import options_o
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
 from rehearsal.simulator.pricing.choice import choose
 from rehearsal.simulator.pricing.placement import Group, group
-from rehearsal.simulator.pricing.textbook import (
-    AUTO,
-    Allowed,
-    candidates,
-    usual_algorithm,
-)
+from rehearsal.simulator.pricing.textbook import AUTO, Allowed, candidates, usual_algorithm
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.profile import Profile
@@ -120,11 +115,7 @@ def asked(  # noqa: PLR0913, PLR0917 - the last is optional
 
 
 def _part(
-    plan: CollectivePlan,
-    profile: Profile,
-    pattern: Pattern,
-    algorithm: str,
-    options: Options,
+    plan: CollectivePlan, profile: Profile, pattern: Pattern, algorithm: str, options: Options
 ) -> CollectivePart:
     calls, ranks = plan.collective.calls, plan.num_ranks
     size = plan.collective.size / calls

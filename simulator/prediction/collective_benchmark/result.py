@@ -10,29 +10,16 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.cost_models.collectives.algorithm import Pattern
-from rehearsal.simulator.prediction.collective_benchmark.parts import (
-    CollectivePart,
-    on_switches,
-)
+from rehearsal.simulator.prediction.collective_benchmark.parts import CollectivePart, on_switches
 from rehearsal.simulator.prediction.collective_benchmark.plan import CollectivePlan
-from rehearsal.simulator.prediction.intervals.published import (
-    Interval,
-    collective_interval,
-)
+from rehearsal.simulator.prediction.intervals.published import Interval, collective_interval
 from rehearsal.simulator.pricing.layers import with_measured_links
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import (
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-)
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds
 
 if TYPE_CHECKING:
-    from rehearsal.simulator.prediction.collective_benchmark.network import (
-        CollectiveNetwork,
-    )
+    from rehearsal.simulator.prediction.collective_benchmark.network import CollectiveNetwork
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

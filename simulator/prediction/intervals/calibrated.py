@@ -77,9 +77,7 @@ def narrowing(plan: Plan, effects: Mapping[str, Ratio], runs: CalibratedRuns) ->
     return sqrt(after / before)
 
 
-def site_variances(
-    effects: Mapping[str, Ratio], runs: CalibratedRuns
-) -> dict[str, float]:
+def site_variances(effects: Mapping[str, Ratio], runs: CalibratedRuns) -> dict[str, float]:
     """Each parameter's part of the variance of a log step time, after the runs [1]."""
     own = [effects.get(name, 0.0) for name in runs.names]
     fitted = {

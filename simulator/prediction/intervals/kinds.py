@@ -107,7 +107,5 @@ def has_measured_links(cluster: Cluster, profile: Profile) -> bool:
     """Whether the profile has measurements for the cluster's links."""
     inside, between = cluster.fabric, cluster.network
     return (cluster.devices_per_node == 1 or inside.name in profile.links) and (
-        cluster.num_nodes == 1
-        or between.name in profile.links
-        or between.kind in _REMOTE
+        cluster.num_nodes == 1 or between.name in profile.links or between.kind in _REMOTE
     )

@@ -40,9 +40,7 @@ def time_at(plan: Plan, profile: Profile) -> Seconds:
     return time + reading_wait(plan, time)
 
 
-def effects(
-    plan: Plan, values: Values, timer: Timer = time_at
-) -> tuple[Seconds, dict[str, Ratio]]:
+def effects(plan: Plan, values: Values, timer: Timer = time_at) -> tuple[Seconds, dict[str, Ratio]]:
     """Step time, and the change of its logarithm at a site that is one sigma slower.
 
     A whole standard deviation, unlike a derivative, also finds a host or a network that

@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.intervals.calibrated import narrowing, runs_on
-from rehearsal.simulator.prediction.intervals.kinds import (
-    Kind,
-    collective_kind,
-    kind_of,
-)
+from rehearsal.simulator.prediction.intervals.kinds import Kind, collective_kind, kind_of
 from rehearsal.simulator.prediction.intervals.probing import effects
 from rehearsal.simulator.prediction.intervals.regimes import has_regime, regime_of
 from rehearsal.simulator.prediction.step.job import ScheduledPlan
@@ -121,9 +117,7 @@ def parse(content: Mapping[str, Any]) -> Published:
             kind: Interval(kind, each["low"], each["high"], kind != "assumed")
             for kind, each in kinds.items()
         },
-        twice_at={
-            kind: each["twice_at"] for kind, each in kinds.items() if "twice_at" in each
-        },
+        twice_at={kind: each["twice_at"] for kind, each in kinds.items() if "twice_at" in each},
         covered={kind: each["covered"] for kind, each in kinds.items()},
         errors={
             kind: {source: tuple(errors) for source, errors in each["errors"].items()}
@@ -142,9 +136,7 @@ def widening(twice_at: Ratio, parts: Breakdown) -> Ratio:
     return 1 + parts.exposed_communication_s / (parts.total * twice_at)
 
 
-def step_interval(
-    plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]
-) -> Interval:
+def step_interval(plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]) -> Interval:
     """Interval of a predicted step.
 
     Args:
@@ -160,9 +152,7 @@ def step_interval(
     return interval.calibrated(narrowing(plan, own, runs))
 
 
-def _uncalibrated(
-    plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]
-) -> Interval:
+def _uncalibrated(plan: Plan, job: ScheduledPlan, parts: Callable[[], Breakdown]) -> Interval:
     stored, own = published(), job.profile.error
     if own is not None:
         is_measured = job.model.family in own.families

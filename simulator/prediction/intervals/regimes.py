@@ -14,13 +14,7 @@ from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.units import Ratio
 
 Regime = Literal[
-    "dense",
-    "moe",
-    "long-context",
-    "fine-tuning",
-    "launch-bound",
-    "very-large",
-    "unmeasured-device",
+    "dense", "moe", "long-context", "fine-tuning", "launch-bound", "very-large", "unmeasured-device"
 ]
 
 REGIMES: Mapping[Regime, str] = {
@@ -63,11 +57,7 @@ def _has_measured_hardware(job: ScheduledPlan) -> bool:
     inside, between = cluster.fabric, cluster.network
     return (
         is_measured(cluster.device)
-        and (
-            cluster.devices_per_node == 1
-            or inside.kind == "nvlink"
-            or inside.name in links
-        )
+        and (cluster.devices_per_node == 1 or inside.kind == "nvlink" or inside.name in links)
         and (cluster.num_nodes == 1 or between.kind in REMOTE or between.name in links)
     )
 

@@ -59,9 +59,7 @@ def is_captured_fsdp(plan: Plan) -> bool:
     return rule.stage == 3 and is_default and not (is_other or plan.parallelism.layers)
 
 
-def fsdp_moments(
-    stretches: Stretches, row: Row, new: Mapping[Layer, Bytes]
-) -> Iterator[Moment]:
+def fsdp_moments(stretches: Stretches, row: Row, new: Mapping[Layer, Bytes]) -> Iterator[Moment]:
     """Moments of the last micro-batch; `new` are the gradients that it allocates."""
     plan, rule = stretches.plan, sharding_of(stretches.plan)
     assert rule

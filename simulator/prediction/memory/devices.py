@@ -10,11 +10,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
-from rehearsal.simulator.planning.node_devices import (
-    has_other_devices,
-    node_devices,
-    on_device,
-)
+from rehearsal.simulator.planning.node_devices import has_other_devices, node_devices, on_device
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.parts import Peak
 from rehearsal.simulator.prediction.memory.peak import step_peak

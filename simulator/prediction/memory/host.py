@@ -15,10 +15,7 @@ from __future__ import annotations
 from dataclasses import astuple, dataclass
 
 from rehearsal.simulator.lowering.formats import element_bytes, optimizer_bytes
-from rehearsal.simulator.lowering.layers.offload import (
-    offloaded_activations,
-    weight_shard,
-)
+from rehearsal.simulator.lowering.layers.offload import offloaded_activations, weight_shard
 from rehearsal.simulator.lowering.layers.shares import layer_share
 from rehearsal.simulator.lowering.replicas.scheme import scheme_of
 from rehearsal.simulator.lowering.replicas.states import held_by_zero, host_precision
@@ -58,9 +55,7 @@ def _of_rank(job: ScheduledPlan, rank: int) -> HostMemory:
     training, stored = plan.training, host_precision(plan)
     updated = scheme_of(plan).updated_parameters(held_by_zero(mine))
     updated *= training.has_cpu_optimizer
-    state = optimizer_bytes(
-        training.optimizer, stored, training.history, has_master=False
-    )
+    state = optimizer_bytes(training.optimizer, stored, training.history, has_master=False)
     runs = [run for low in mine for run in low.stage.runs()]
     weights = sum(count * weight_shard(plan, layer) for layer, count in runs)
     # Without master weights, offloaded parameters are the optimizer's own copy.
@@ -78,10 +73,7 @@ def _activations(job: ScheduledPlan, rank: int) -> Bytes:
     plan, share = job.plan, make_share(job.plan)
     sizes = {
         low.stage.index: sum(
-            count
-            * offloaded_activations(
-                plan, layer, layer_share(plan.parallelism, layer, share)
-            )
+            count * offloaded_activations(plan, layer, layer_share(plan.parallelism, layer, share))
             for layer, count in low.stage.runs()
         )
         for low in stages_of(job.stages, rank)

@@ -35,19 +35,9 @@ from rehearsal.simulator.lowering.stage_work import make_share
 from rehearsal.simulator.lowering.stages import layer_parameters, local_parameters
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
-from rehearsal.simulator.prediction.memory.captured_fsdp import (
-    fsdp_moments,
-    is_captured_fsdp,
-)
-from rehearsal.simulator.prediction.memory.logits import (
-    Logits,
-    logits_memory,
-    loss_setup,
-)
-from rehearsal.simulator.prediction.memory.needs import (
-    fresh_gradient,
-    passing_gradients,
-)
+from rehearsal.simulator.prediction.memory.captured_fsdp import fsdp_moments, is_captured_fsdp
+from rehearsal.simulator.prediction.memory.logits import Logits, logits_memory, loss_setup
+from rehearsal.simulator.prediction.memory.needs import fresh_gradient, passing_gradients
 from rehearsal.simulator.prediction.memory.new_gradients import frees_gradients
 from rehearsal.simulator.prediction.memory.stretches import Stretches
 from rehearsal.simulator.prediction.memory.walk import Moment
@@ -110,9 +100,7 @@ def live_peak(stretches: Stretches, row: Row) -> tuple[Moment, Bytes]:
     return max(moments, key=lambda moment: moment.total), late
 
 
-def _moments(
-    stretches: Stretches, row: Row, new: Mapping[Layer, Bytes]
-) -> Iterator[Moment]:
+def _moments(stretches: Stretches, row: Row, new: Mapping[Layer, Bytes]) -> Iterator[Moment]:
     plan, needs = stretches.plan, stretches.usual
     layers = stretches.stages[0].stage.layers
     backwards = {layer: _backward(plan, layer, new.get(layer, 0.0)) for layer in needs}
@@ -124,9 +112,7 @@ def _moments(
         if visit.action.kind == "F":
             for layer in layers[first : last + 1]:
                 if working := needs[layer].forward:
-                    moment = Moment(
-                        kept, working, buffers=visit.buffers, gradients=made
-                    )
+                    moment = Moment(kept, working, buffers=visit.buffers, gradients=made)
                     yield moment._replace(action=visit.action, layer=layer.name)
                 kept += needs[layer].saved
             continue
@@ -232,9 +218,7 @@ def _backward(plan: Plan, layer: Layer, new: Bytes) -> _Backward:
     return _Backward(loss, max(strides, key=_net), max(keeping, key=_net), total)
 
 
-def _strides(
-    layer: Layer, share: Share, method: str, logits: Logits
-) -> Iterator[_Stride]:
+def _strides(layer: Layer, share: Share, method: str, logits: Logits) -> Iterator[_Stride]:
     """The operators of a layer, from the last to the first."""
     is_block = layer.role == "block"
     residual = is_block * share.element * share.samples * layer.output_elements

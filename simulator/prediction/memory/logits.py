@@ -63,9 +63,7 @@ def loss_setup(plan: Plan) -> LossSetup:
     is_torch = training.framework == "torch"
     is_parallel = training.loss_parallel
     if is_parallel is None:
-        is_parallel = bool(
-            is_torch or training.library or kernels not in _TORCH_KERNELS
-        )
+        is_parallel = bool(is_torch or training.library or kernels not in _TORCH_KERNELS)
     # Autocast and transformers' causal models upcast; a plain 16-bit script does not.
     shape = plan.build_model().shape
     code = shape.transformers_code if shape else None
@@ -74,9 +72,7 @@ def loss_setup(plan: Plan) -> LossSetup:
     return LossSetup(not is_parallel, is_upcast or training.autocast)
 
 
-def logits_memory(
-    layer: Layer, share: Share, copies: float, setup: LossSetup
-) -> Logits:
+def logits_memory(layer: Layer, share: Share, copies: float, setup: LossSetup) -> Logits:
     """What the loss of a layer adds on one device; nothing if it has none.
 
     Args:

@@ -21,20 +21,11 @@ from typing import NamedTuple
 from rehearsal.models.flash_attention import FlashAttention
 from rehearsal.models.mixture import ExpertLinear, TokenExchange
 from rehearsal.models.model import Layer
-from rehearsal.models.operators import (
-    Elementwise,
-    Embedding,
-    EmbeddingBag,
-    Linear,
-    Operator,
-    Split,
-)
+from rehearsal.models.operators import Elementwise, Embedding, EmbeddingBag, Linear, Operator, Split
 from rehearsal.models.quantization import Dequantize
 from rehearsal.models.softmax import MaskedSoftmax
 from rehearsal.models.work import Share
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    maximum,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum
 from rehearsal.simulator.lowering.layers.context import ulysses_bytes
 from rehearsal.simulator.lowering.layers.experts import loaded
 from rehearsal.simulator.lowering.layers.saved_activations import (
@@ -169,9 +160,7 @@ def passing_gradients(operator: Operator, share: Share, method: str) -> Bytes:
     if isinstance(operator, Linear):
         return _of_linear(operator, share)
     if isinstance(operator, Dequantize):
-        return operator.buffer_bytes(share) + passing_gradients(
-            operator.matrix, share, method
-        )
+        return operator.buffer_bytes(share) + passing_gradients(operator.matrix, share, method)
     if isinstance(operator, ExpertLinear):
         return operator.kept_for_weight(share)
     if isinstance(operator, FlashAttention):

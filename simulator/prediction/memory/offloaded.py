@@ -19,7 +19,5 @@ def on_gpu(plan: Plan, layer: Layer, needs: Needs) -> Needs:
         needs = needs._replace(saved=0.0, recomputed=needs.recomputed + 2 * needs.saved)
     if training.offload_parameters and plan.parallelism.replicas == 1:
         weights = 2 * weight_shard(plan, layer)
-        needs = needs._replace(
-            gradients=needs.gradients + weights, both=needs.both + weights
-        )
+        needs = needs._replace(gradients=needs.gradients + weights, both=needs.both + weights)
     return needs

@@ -28,17 +28,9 @@ from rehearsal.models.work import Share, Work
 from rehearsal.simulator.cost_models.convolutions.choice import workspace
 from rehearsal.simulator.cost_models.convolutions.rates import Rates
 from rehearsal.simulator.lowering.layers.shares import layer_share
-from rehearsal.simulator.lowering.replicas.scheme import (
-    Scheme,
-    held_states,
-    scheme_of,
-)
+from rehearsal.simulator.lowering.replicas.scheme import Scheme, held_states, scheme_of
 from rehearsal.simulator.lowering.replicas.sharding.rule import sharding_of
-from rehearsal.simulator.lowering.replicas.states import (
-    States,
-    frozen_bytes,
-    held_by_zero,
-)
+from rehearsal.simulator.lowering.replicas.states import States, frozen_bytes, held_by_zero
 from rehearsal.simulator.lowering.replicas.tables import table_states
 from rehearsal.simulator.lowering.stage_work import (
     LoweredStage,
@@ -81,9 +73,7 @@ def memory(job: ScheduledPlan) -> tuple[Memory, int]:
     return fullest.parts, fullest.rank
 
 
-def peak(
-    job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None
-) -> Peak:
+def peak(job: ScheduledPlan, limit: Bytes = inf, ranks: tuple[int, ...] | None = None) -> Peak:
     """Parts on the fullest device, its pipeline rank, and the moment.
 
     Links say nothing of it: a plan with others has what it had before.
@@ -289,8 +279,7 @@ def _rank_peak(job: ScheduledPlan, rank: int, layers: _Layers) -> Peak:
         working=moment.working,
         workspace=moment.workspace,
         buffers=moment.buffers,
-        allocator=job.profile.allocator_share * allocated
-        + max(places - moment.total, 0.0),
+        allocator=job.profile.allocator_share * allocated + max(places - moment.total, 0.0),
         overhead=job.profile.device_overhead,
         updating=step.working + absent,
     )

@@ -25,11 +25,7 @@ from rehearsal.simulator.lowering.early_recomputation import is_first_kept
 from rehearsal.simulator.lowering.layers.shares import layer_share
 from rehearsal.simulator.lowering.replicas.scheme import Scheme
 from rehearsal.simulator.lowering.replicas.visited_passes import Visited
-from rehearsal.simulator.lowering.stage_work import (
-    LoweredStage,
-    distinct_layers,
-    make_share,
-)
+from rehearsal.simulator.lowering.stage_work import LoweredStage, distinct_layers, make_share
 from rehearsal.simulator.planning.layer_settings import layer_settings
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.memory.logits import loss_setup
@@ -150,9 +146,7 @@ class Stretches:
         if self.new:
             made = list(accumulate([gradients[i] for i in places], initial=0.0))
             there = list(map(add, kept, made))
-        totals = [
-            now + sizes[i] + buffers[i] for now, i in zip(there, places, strict=False)
-        ]
+        totals = [now + sizes[i] + buffers[i] for now, i in zip(there, places, strict=False)]
         peak, place = _first_most(totals)
         behind = _behind(mine)
         if behind:
@@ -198,8 +192,7 @@ class Stretches:
         if effect is None:
             needs = self.undropped if is_kept and self.undropped else self.usual
             of_layers = {
-                layer: Need(layer, needs[layer], self.new.get(layer, 0.0))
-                for layer in set(chosen)
+                layer: Need(layer, needs[layer], self.new.get(layer, 0.0)) for layer in set(chosen)
             }
             stretch = tuple(map(of_layers.__getitem__, chosen))
             if early is not None:
@@ -229,12 +222,7 @@ def _early(needs: tuple[Need, ...], size: Bytes) -> tuple[Need, ...]:
 def _output(layer: Layer, size: Bytes) -> Need:
     """What a stage has sent, as a layer in front, whose backward is the last."""
     kept = Needs(
-        saved=size,
-        recomputed=0.0,
-        saved_for_weights=0.0,
-        gradients=0.0,
-        fresh=0.0,
-        both=0.0,
+        saved=size, recomputed=0.0, saved_for_weights=0.0, gradients=0.0, fresh=0.0, both=0.0
     )
     return Need(replace(layer, name="output"), kept)
 

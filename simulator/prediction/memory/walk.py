@@ -106,10 +106,7 @@ def effect_of(
         now += count * change
         gradients += count * made
         after = Moment(
-            now,
-            workspace=workspace if kind == "F" else 0,
-            layer=layer.name,
-            gradients=gradients,
+            now, workspace=workspace if kind == "F" else 0, layer=layer.name, gradients=gradients
         )
         for moment in (during, after):
             if (total := moment.total) > largest:

@@ -72,9 +72,7 @@ def busiest(result: Prediction, count: int) -> list[BusyLink]:
     return busiest_of(router, link_bytes(result), result.step_time_s, count)
 
 
-def busiest_of(
-    router: Router, carried: Floats, time: Seconds, count: int
-) -> list[BusyLink]:
+def busiest_of(router: Router, carried: Floats, time: Seconds, count: int) -> list[BusyLink]:
     """Links that are used most, first the busiest.
 
     Args:

@@ -15,11 +15,7 @@ from typing import Any, TypeVar
 from typing_extensions import override
 
 from rehearsal.simulator.lowering.known import known_workload
-from rehearsal.simulator.prediction.results.timeline import (
-    LaterTimeline,
-    Timeline,
-    timeline,
-)
+from rehearsal.simulator.prediction.results.timeline import LaterTimeline, Timeline, timeline
 from rehearsal.simulator.prediction.results.unread import Unread, once
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, priced
 from rehearsal.simulator.prediction.step.prices import prices_of
@@ -75,9 +71,7 @@ class Rounds:
             self._derived[sums] = self._total(sums)
         return dict(self._derived[sums])
 
-    def _total(
-        self, sums: Callable[[Job, Timeline], Mapping[K, Any]]
-    ) -> Mapping[K, Any]:
+    def _total(self, sums: Callable[[Job, Timeline], Mapping[K, Any]]) -> Mapping[K, Any]:
         few = sums(*self.few)
         if not self.rest:
             return few
@@ -106,20 +100,14 @@ def long_step(
     known = {"roles": spans.roles, "begins": spans.begins, "step_time": time}
     run_all = once(lambda: run(job))
     of_ops = ("spans", "busy")
-    whole = LaterTimeline.made(
-        known, {name: partial(_read, run_all, name) for name in of_ops}
-    )
+    whole = LaterTimeline.made(known, {name: partial(_read, run_all, name) for name in of_ops})
     less = _later_job(steady.less, {}, seed)
     run_less = once(lambda: run(less))
     few = LaterTimeline.made(
         {}, {name: partial(_read, run_less, name) for name in (*known, *of_ops)}
     )
     rounds = Rounds(
-        (less, few),
-        (steady.run.job, spans),
-        steady.more + 1,
-        steady.windows,
-        steady.lag,
+        (less, few), (steady.run.job, spans), steady.more + 1, steady.windows, steady.lag
     )
     return (job, whole), rounds
 
@@ -151,8 +139,7 @@ def _later_job(
             "prices": lambda job: prices_of(job.pricer, job.workload),
         }
     return _LaterJob.made(
-        {name: value for name, value in known.items() if name not in unread},
-        {**ops, **unread},
+        {name: value for name, value in known.items() if name not in unread}, {**ops, **unread}
     )
 
 

@@ -21,14 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rehearsal.simulator.cost_models.collectives.use import Collective
 from rehearsal.simulator.prediction.results.metrics import gaps, messages_of
 from rehearsal.simulator.prediction.results.timeline import Span, Timeline
-from rehearsal.simulator.primitives.workload import (
-    Axis,
-    Beside,
-    Body,
-    Message,
-    Pattern,
-    leaves,
-)
+from rehearsal.simulator.primitives.workload import Axis, Beside, Body, Message, Pattern, leaves
 from rehearsal.topologies.units import Bytes, Count, Seconds
 
 if TYPE_CHECKING:
@@ -181,10 +174,7 @@ def step_messages(job: Job, timeline: Timeline) -> tuple[list[Messages], Seconds
     rows = [
         Messages(
             kind,
-            {
-                place: Part(weights[place], number)
-                for place, number in counts[kind].items()
-            },
+            {place: Part(weights[place], number) for place, number in counts[kind].items()},
             alone[kind] / num_devices,
             exposed[kind] / num_devices,
         )
@@ -225,9 +215,7 @@ def _share(content: _Contents, time: Seconds, exposed: dict[Kind, Seconds]) -> N
         exposed[kind] += time * (messages.alone / total if total else 1 / len(content))
 
 
-def _waited_for(
-    spans: list[Span], begin: Seconds, end: Seconds
-) -> list[tuple[Span, Seconds]]:
+def _waited_for(spans: list[Span], begin: Seconds, end: Seconds) -> list[tuple[Span, Seconds]]:
     """Messages on streams of their own, and how long a rank idles for each."""
     waits: list[tuple[Span, Seconds]] = []
     idle = gaps(spans, begin, end)
@@ -282,9 +270,7 @@ class _Ways:
                 continue
             before = by_kind.get(kind, _Content(0.0, 0.0, 0.0))
             by_kind[kind] = _Content(
-                before.number + count,
-                before.alone + count * alone,
-                before.inline + count * inline,
+                before.number + count, before.alone + count * alone, before.inline + count * inline
             )
         return by_kind
 
@@ -301,10 +287,6 @@ class _Ways:
         algorithm = protocol = ""
         if message.time is None and op not in _WITHOUT_CHOICE and ranks > 1:
             collective = Collective(op, axis, size, ranks)
-            how = (
-                self._chosen[collective]
-                if is_carried
-                else self._job.pricer.choice(message)
-            )
+            how = self._chosen[collective] if is_carried else self._job.pricer.choice(message)
             algorithm, protocol = how.algorithm, how.protocol
         return Kind(name, op, axis, ranks, algorithm, protocol, size)

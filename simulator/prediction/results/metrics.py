@@ -103,9 +103,7 @@ def breakdowns(timeline: Timeline, windows: Sequence[Window]) -> list[Breakdown]
         windows: of each rank, from the end of a kernel to that of another [s].
     """
     sums = [[0.0] * 6 for _ in range(2 if windows else 1)]
-    for rank, (role, busy) in enumerate(
-        zip(timeline.roles, timeline.busy, strict=True)
-    ):
+    for rank, (role, busy) in enumerate(zip(timeline.roles, timeline.busy, strict=True)):
         begin, sent = timeline.begins[rank], _merged(sorted(busy.sent))
         found = [_rank_parts(busy.computing, sent, begin, begin + timeline.step_time)]
         if windows:
@@ -161,9 +159,7 @@ def messages_of(spans: list[Span]) -> list[Span]:
     return sorted(sent, key=lambda span: (span.start, span.end))
 
 
-def gaps(
-    spans: list[Span], begin: Seconds, end: Seconds
-) -> list[tuple[Seconds, Seconds]]:
+def gaps(spans: list[Span], begin: Seconds, end: Seconds) -> list[tuple[Seconds, Seconds]]:
     """Idle intervals of a rank's compute stream: before each op, and at the end.
 
     Args:

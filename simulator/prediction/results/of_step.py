@@ -20,10 +20,7 @@ from rehearsal.simulator.prediction.results.metrics import (
     ledger_rows,
 )
 from rehearsal.simulator.prediction.results.offload_time import with_offload
-from rehearsal.simulator.prediction.results.prediction import (
-    Engine,
-    Prediction,
-)
+from rehearsal.simulator.prediction.results.prediction import Engine, Prediction
 from rehearsal.simulator.prediction.results.reading import with_reading
 from rehearsal.simulator.prediction.results.timed_step import (
     TimedStep,
@@ -37,10 +34,7 @@ from rehearsal.simulator.prediction.results.utilization import (
     hardware_flop_utilization,
     model_flop_utilization,
 )
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    staged,
-)
+from rehearsal.simulator.prediction.step.job import Job, staged
 from rehearsal.simulator.prediction.step.steady import Run
 from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.simulator.version import VERSION
@@ -70,9 +64,7 @@ def predict_step(  # noqa: PLR0913 - a plan and five options
     return prediction_of(timed, engine, seed, is_expanded=is_expanded)
 
 
-def simulate_job(
-    job: Job, engine: Engine, seed: int, *, is_expanded: bool = False
-) -> Prediction:
+def simulate_job(job: Job, engine: Engine, seed: int, *, is_expanded: bool = False) -> Prediction:
     """Prediction of one step of a job; for the other arguments see `simulate`."""
     spans = run(job, engine, is_expanded=is_expanded)
     return prediction_of(whole_step(job, spans), engine, seed, is_expanded=is_expanded)
@@ -92,9 +84,7 @@ def prediction_of(
     tokens = job.model.tokens_per_sample * useful_fill(plan).tokens
     fullest = once(lambda: step_peak(job) if rounds.rest else peak(job))
     parts = once(
-        lambda: with_reading(
-            _with_queue(with_offload(_breakdown(rounds), rounds), queued), wait
-        )
+        lambda: with_reading(_with_queue(with_offload(_breakdown(rounds), rounds), queued), wait)
     )
     interval = once(lambda: step_interval(plan, job, parts))
     known = {
@@ -116,9 +106,7 @@ def prediction_of(
         known,
         {
             "status": lambda result: (
-                "completed"
-                if result.memory.total <= job.cluster.device.memory
-                else "out_of_memory"
+                "completed" if result.memory.total <= job.cluster.device.memory else "out_of_memory"
             ),
             "mfu": lambda _: model_flop_utilization(job, step_time),
             "hfu": lambda _: hardware_flop_utilization(job, step_time),

@@ -51,8 +51,7 @@ def spread_text(spread: dict[str, object]) -> str:
 
 
 def _times_text(
-    times: object,
-    shown: Callable[[float], str] = lambda time: format_quantity(time, "s"),
+    times: object, shown: Callable[[float], str] = lambda time: format_quantity(time, "s")
 ) -> str:
     assert isinstance(times, dict)
     low, median, high = map(shown, times.values())

@@ -10,13 +10,7 @@ from rehearsal.simulator.engines.longest_path import longest_path
 from rehearsal.simulator.prediction.results.long_step import Ran, Rounds, long_step
 from rehearsal.simulator.prediction.results.reading import reading_wait
 from rehearsal.simulator.prediction.results.timeline import Timeline, timeline
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    ScheduledPlan,
-    in_order,
-    job_graph,
-    priced,
-)
+from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, in_order, job_graph, priced
 from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.steady import Run, few_rounds
 from rehearsal.topologies.units import Seconds
@@ -73,9 +67,7 @@ def time_step(
         steady = few_rounds(stages, run, seed=seed)
         if steady is not None:
             return _with_stalls(*long_step(stages, steady, spans, seed))
-    job = priced(
-        in_order(stages), is_folded=is_folded, seed=seed, may_merge=may_extrapolate
-    )
+    job = priced(in_order(stages), is_folded=is_folded, seed=seed, may_merge=may_extrapolate)
     return whole_step(job, spans(job))
 
 

@@ -126,11 +126,7 @@ def _busy(job: Job, times: Times) -> list[Busy]:
                 for i in program
                 if is_compute[i]
             ],
-            [
-                (ready[i], end[i])
-                for i in program
-                if not is_compute[i] and messages[places[i]] > 0
-            ],
+            [(ready[i], end[i]) for i in program if not is_compute[i] and messages[places[i]] > 0],
         )
         for program in order.dependencies.programs
     ]

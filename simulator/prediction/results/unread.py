@@ -30,9 +30,7 @@ class Unread:
     _unread: Mapping[str, Callable[[Any], Any]]
 
     @classmethod
-    def made(
-        cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]
-    ) -> Self:
+    def made(cls, known: Mapping[str, Any], unread: Mapping[str, Callable[[Self], Any]]) -> Self:
         """A record.
 
         Args:

@@ -91,12 +91,9 @@ def _masked_flop(layer: Layer) -> Flop:
     for is_core, group in groupby(layer.operators, lambda op: op.is_core_attention):
         ops = list(group)
         if is_core and any(
-            isinstance(op, FlashAttention | MaskedSoftmax) and op.is_causal
-            for op in ops
+            isinstance(op, FlashAttention | MaskedSoftmax) and op.is_causal for op in ops
         ):
-            works = (
-                w for op in ops for w in (*op.forward(share), *op.backward_input(share))
-            )
+            works = (w for op in ops for w in (*op.forward(share), *op.backward_input(share)))
             flop += sum(work.flop for work in works) / 2
     return flop
 

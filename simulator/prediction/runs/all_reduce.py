@@ -59,9 +59,7 @@ class Sums:
             return self._among_devices(size)
         message = Message("parameters", "all-reduce", "data", size)
         degrees = Degrees(tensor=1, data=setting.outer.num_nodes, pipeline=1)
-        return self._inside.time(size) + _on_switch(
-            setting, setting.outer, message, degrees
-        )
+        return self._inside.time(size) + _on_switch(setting, setting.outer, message, degrees)
 
     def sent(self, size: Bytes) -> Bytes:
         """Bytes that each worker sends, and receives, for a sum [B]."""
@@ -137,9 +135,7 @@ def all_reduce_bytes(size: Bytes, workers: Count) -> Bytes:
     return 2 * (workers - 1) / workers * size
 
 
-def _on_switch(
-    setting: Setting, cluster: Cluster, message: Message, degrees: Degrees
-) -> Seconds:
+def _on_switch(setting: Setting, cluster: Cluster, message: Message, degrees: Degrees) -> Seconds:
     """Time of a message of all workers when nothing is shared."""
     return _pricer(setting, cluster, degrees).message_time(message)
 

@@ -15,18 +15,7 @@ from rehearsal.topologies.units import Seconds
 _COMPARED = 4  # equal cycles that establish a steady state
 _SIMULATED = 2  # cycles at the end, which are never copied
 
-What = Literal[
-    "pull",
-    "show",
-    "push",
-    "add",
-    "drop",
-    "join",
-    "take",
-    "merge",
-    "mix",
-    "swap",
-]
+What = Literal["pull", "show", "push", "add", "drop", "join", "take", "merge", "mix", "swap"]
 """What may happen:
 
 pull: a worker asks for parameters, and gets them as they are at this moment
@@ -112,9 +101,7 @@ class History:
         if total < max(2 * self._checked, (_COMPARED + 2) * steps) or self._skipped:
             return
         self._checked = total
-        count = bisect_left(self.totals, total) - bisect_left(
-            self.totals, total - steps
-        )
+        count = bisect_left(self.totals, total) - bisect_left(self.totals, total - steps)
         last = self.happenings[-_COMPARED * count :]
         if len(last) <= count or count == 0:
             return

@@ -15,10 +15,7 @@ from rehearsal.simulator.prediction.results.links import routed_workload
 from rehearsal.simulator.prediction.results.prediction import Prediction
 from rehearsal.simulator.prediction.runs.neighbors import linked, senders_of
 from rehearsal.simulator.prediction.runs.node_links import NodeLinks
-from rehearsal.simulator.prediction.runs.node_messages import (
-    neighbor_messages,
-    server_messages,
-)
+from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, server_messages
 from rehearsal.simulator.prediction.runs.schemes.gossip import Gossip, gossip_graph
 from rehearsal.simulator.prediction.runs.schemes.periodic_means import PeriodicMeans
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
@@ -50,8 +47,7 @@ class LinkUse:
         wiring, used = self.links.wiring, self.utilization
         order = np.argsort(-used, kind="stable")[:count].tolist()
         return [
-            (wiring.link_name(link), float(self.rates[link]), float(used[link]))
-            for link in order
+            (wiring.link_name(link), float(self.rates[link]), float(used[link])) for link in order
         ]
 
     def to_json(self) -> dict[str, list[Any]]:
@@ -64,9 +60,7 @@ class LinkUse:
         }
 
 
-def link_use(
-    setting: Setting, scheme: Scheme, links: NodeLinks, paces: Sequence[Pace]
-) -> LinkUse:
+def link_use(setting: Setting, scheme: Scheme, links: NodeLinks, paces: Sequence[Pace]) -> LinkUse:
     """Use of links by what workers exchange, and by their own steps.
 
     Args:

@@ -100,9 +100,7 @@ class Means:
     def on_links(self) -> Floats:
         """Bytes on every link between the plan's nodes, for one mean of all pieces."""
         sizes = Counter(self._sizes)
-        return reduce(
-            add, (count * self._sums.on_links(size) for size, count in sizes.items())
-        )
+        return reduce(add, (count * self._sums.on_links(size) for size, count in sizes.items()))
 
 
 class Link:

@@ -22,11 +22,7 @@ class NeighborLinks:
     """
 
     def __init__(
-        self,
-        clock: Clock,
-        links: NodeLinks | NodePorts,
-        messages: Messages,
-        groups: int,
+        self, clock: Clock, links: NodeLinks | NodePorts, messages: Messages, groups: int
     ) -> None:
         """Begin with idle links.
 

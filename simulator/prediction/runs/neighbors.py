@@ -94,8 +94,7 @@ def gossip_rounds(exchange: Exchange, graph: Graph) -> Sequence[Graph]:
         return [senders_of(graph)]
     longest = max(*map(len, graph), 1)  # a single worker has one empty round
     return [
-        senders_of([[to[turn % len(to)]] if to else [] for to in graph])
-        for turn in range(longest)
+        senders_of([[to[turn % len(to)]] if to else [] for to in graph]) for turn in range(longest)
     ]
 
 

@@ -84,10 +84,7 @@ class NodeLinks:
         cls, section: ClusterSection, cluster: Cluster, profile: Profile, seed: int
     ) -> NodeLinks:
         """Links of a cluster, with the rates that were measured."""
-        rates = Rates(
-            adapter_rate(cluster.network, profile),
-            adapter_rate(cluster.fabric, profile),
-        )
+        rates = Rates(adapter_rate(cluster.network, profile), adapter_rate(cluster.fabric, profile))
         wiring = build_wiring(section, rates, seed=seed)
         is_railed = section.network and section.network.topology == "rail-optimized"
         rails = section.devices_per_node if is_railed else 1
@@ -142,9 +139,7 @@ class NodeLinks:
             hops = np.diff(found.start)
             row, part = rows[first : first + _PAIRS], parts[first : first + _PAIRS]
             np.maximum.at(latency, row, found.latency)
-            key, of = np.unique(
-                np.repeat(row, hops) * size + found.link, return_inverse=True
-            )
+            key, of = np.unique(np.repeat(row, hops) * size + found.link, return_inverse=True)
             keys.append(key)
             shares.append(sums(of, found.fraction * np.repeat(part, hops), len(key)))
         key, of = np.unique(np.concatenate(keys), return_inverse=True)

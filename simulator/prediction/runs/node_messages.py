@@ -65,12 +65,9 @@ def _between(
     span = setting.span
     place = np.tile(np.arange(span), len(group))
     sender, receiver = (
-        _nodes(setting, np.repeat(workers, span) * span + place)
-        for workers in (from_, to)
+        _nodes(setting, np.repeat(workers, span) * span + place) for workers in (from_, to)
     )
-    return Messages(
-        np.repeat(group, span), sender, receiver, np.repeat(share / span, span)
-    )
+    return Messages(np.repeat(group, span), sender, receiver, np.repeat(share / span, span))
 
 
 def _nodes(setting: Setting, parts: Integers) -> Integers:

@@ -13,12 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rehearsal.simulator.planning.node_devices import (
-    EVEN,
-    node_devices,
-    on_device,
-    straggler_nodes,
-)
+from rehearsal.simulator.planning.node_devices import EVEN, node_devices, on_device, straggler_nodes
 from rehearsal.simulator.planning.nvlink_domains import wanted_nodes
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
@@ -64,11 +59,7 @@ def common_steps(plan: Plan) -> list[OwnStep]:
 
 
 def separate_steps(
-    plan: Plan,
-    workers: Workers,
-    how: Predictor,
-    *,
-    has_optimizer: bool,
+    plan: Plan, workers: Workers, how: Predictor, *, has_optimizer: bool
 ) -> list[OwnStep]:
     """Step of every worker of a relaxed scheme; those that are alike share one.
 
@@ -115,8 +106,7 @@ def configured_like(steps: list[OwnStep], mixed: Plan) -> list[OwnStep]:
     """Workers' steps with the memory settings chosen for their heterogeneous nodes."""
     name = mixed.cluster.device
     changed = {
-        each: replace(each, plan=on_device(each.plan, name, like=mixed))
-        for each in set(steps)
+        each: replace(each, plan=on_device(each.plan, name, like=mixed)) for each in set(steps)
     }
     return [changed[each] for each in steps]
 
@@ -159,8 +149,7 @@ def worker_plan(plan: Plan, workers: Workers, *, has_optimizer: bool) -> Plan:
     elif network and network.topology != "switch":
         changes["synchronization"] |= {"algorithm": keys.algorithm}
         changes |= {
-            f"cluster.network.{name}": None
-            for name in network.model_fields_set - _OF_ADAPTERS
+            f"cluster.network.{name}": None for name in network.model_fields_set - _OF_ADAPTERS
         }
     if not has_optimizer:
         changes["training.optimizer"] = "sgd"

@@ -142,14 +142,8 @@ class RunRecord:
                 "staleness_mean": [Staleness.of(each).mean for each in self.staleness],
                 "staleness_max": [Staleness.of(each).max for each in self.staleness],
             },
-            **(
-                {"exchanged": [asdict(row) for row in self.exchanged]}
-                if self.exchanged
-                else {}
-            ),
-            **(
-                {"spectral_gap": spectral_gap(self.neighbors)} if self.neighbors else {}
-            ),
+            **({"exchanged": [asdict(row) for row in self.exchanged]} if self.exchanged else {}),
+            **({"spectral_gap": spectral_gap(self.neighbors)} if self.neighbors else {}),
             **({} if self.collisions is None else {"collisions": self.collisions}),
             **({"by_link": self.links.to_json()} if self.links else {}),
         }

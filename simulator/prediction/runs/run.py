@@ -81,11 +81,7 @@ class Run:
         self._before = first, share
 
     def go(
-        self,
-        work: Callable[[Worker], Process],
-        *,
-        is_spread: bool,
-        cycle: int | None = None,
+        self, work: Callable[[Worker], Process], *, is_spread: bool, cycle: int | None = None
     ) -> None:
         """Let all workers work until the rate of each is known.
 
@@ -138,12 +134,7 @@ class Run:
                 f"{needed:,} steps of {count:,} workers must be simulated",
                 "use fewer workers, or fewer steps until their exchanges repeat",
             )
-        elif (
-            keys.spec.never_waits(keys)
-            and events > _SETTLED * count
-            and done
-            and self.clock.now
-        ):
+        elif keys.spec.never_waits(keys) and events > _SETTLED * count and done and self.clock.now:
             begun = (each.current for each in self.workers if each.steps)
             ends, times = zip(*begun, strict=True)
             steps = needed if history else max(needed, self._laps)
@@ -158,9 +149,7 @@ class Run:
                 "shorten that step with a smaller batch or milder stragglers",
             )
 
-    def note(
-        self, what: What, worker: int, *, steps: int | None = None, other: int = 0
-    ) -> None:
+    def note(self, what: What, worker: int, *, steps: int | None = None, other: int = 0) -> None:
         """Note what happens to parameters, if the run has a history.
 
         Args:

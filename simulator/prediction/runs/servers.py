@@ -20,10 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 import simpy
 
-from rehearsal.simulator.cost_models.formulas.servers import (
-    host_copy_time,
-    summing_time,
-)
+from rehearsal.simulator.cost_models.formulas.servers import host_copy_time, summing_time
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.engines.network.equal_flows import EqualFlows, Port
 from rehearsal.simulator.engines.network.shared_routes import shared_routes

@@ -95,9 +95,7 @@ class Setting:
     def usual_time(self, number: int) -> Seconds:
         """Time of a worker's step without noise [s]."""
         rng = Random(0)  # noqa: S311 - of nothing
-        return next(
-            step_times(self.steps[number], self._slowdowns_of(number), 0, None, rng)
-        )
+        return next(step_times(self.steps[number], self._slowdowns_of(number), 0, None, rng))
 
     def _slowdowns_of(self, number: int) -> tuple[Ratio, ...]:
         """Slowdowns of a worker's nodes [1]."""

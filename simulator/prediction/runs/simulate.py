@@ -46,9 +46,7 @@ if TYPE_CHECKING:
     from rehearsal.simulator.prediction.runs.link_use import LinkUse
 
 
-def simulate_run(
-    plan: Plan, *, engine: Engine, seed: int, profile: Profile | None
-) -> Prediction:
+def simulate_run(plan: Plan, *, engine: Engine, seed: int, profile: Profile | None) -> Prediction:
     """Prediction of a plan whose scheme is relaxed, or whose nodes are unlike.
 
     Its step is the time in which all workers together process one global batch.
@@ -64,9 +62,7 @@ def simulate_run(
     return _result(setting, scheme, scheme.simulate(), profile)
 
 
-def setting_of(
-    plan: Plan, *, engine: Engine, seed: int, profile: Profile | None
-) -> Setting:
+def setting_of(plan: Plan, *, engine: Engine, seed: int, profile: Profile | None) -> Setting:
     """What a plan's run begins with; see `simulate_run`."""
     scheme_type = SCHEMES[plan.synchronization.scheme]
     is_relaxed = plan.synchronization.spec.is_relaxed
@@ -125,9 +121,7 @@ def _shared_memory(profile: Profile, device: Device) -> Profile:
     )
 
 
-def _result(
-    setting: Setting, scheme: Scheme, run: Run, profile: Profile | None
-) -> Prediction:
+def _result(setting: Setting, scheme: Scheme, run: Run, profile: Profile | None) -> Prediction:
     """Prediction of one step of a worker, turned into that of all of them."""
     step, plan = setting.step, setting.plan
     paces = run.paces
@@ -187,18 +181,14 @@ def _result(
     )
 
 
-def _link_use(
-    setting: Setting, scheme: Scheme, paces: Sequence[Pace]
-) -> LinkUse | None:
+def _link_use(setting: Setting, scheme: Scheme, paces: Sequence[Pace]) -> LinkUse | None:
     """What workers put on the links of the plan's graph, if it has one."""
     if setting.links is None or not setting.keys.spec.is_relaxed:
         return None  # what it sums is part of a step
     return link_use(setting, scheme, setting.links, paces)
 
 
-def _breakdown(
-    steps: Sequence[Prediction], record: RunRecord, step_time: Seconds
-) -> Breakdown:
+def _breakdown(steps: Sequence[Prediction], record: RunRecord, step_time: Seconds) -> Breakdown:
     """Parts of workers' steps, and what exchanges and others add to them."""
     sums = [0.0] * len(fields(Breakdown))
     for step in dict.fromkeys(steps):

@@ -66,9 +66,7 @@ def _random_times(  # noqa: PLR0913, PLR0917 - those of `step_times`
     sigma = sqrt(log1p(jitter * jitter))  # of the logarithm; its mean makes that 1
     wait = [rng.expovariate(1 / pauses.every) for _ in slowdowns] if pauses else []
     while True:
-        times = [
-            own * slow * exp(rng.gauss(-sigma * sigma / 2, sigma)) for slow in slowdowns
-        ]
+        times = [own * slow * exp(rng.gauss(-sigma * sigma / 2, sigma)) for slow in slowdowns]
         if pauses:
             for node, time in enumerate(times):
                 if (mean := time / pauses.every) > _MANY_PAUSES:

@@ -82,9 +82,7 @@ def served_time(
     kinds: dict[int, list[int]] = defaultdict(list)
     for number in range(len(rates)):
         first = number * setting.span // setting.per_node
-        kinds[len(hosts.intersection(range(first, first + setting.span)))].append(
-            number
-        )
+        kinds[len(hosts.intersection(range(first, first + setting.span)))].append(number)
     times = [time_alone(setting, send, alike[-1]) for alike in kinds.values()]
     weights = [sum(rates[number] for number in alike) for alike in kinds.values()]
     return fmean(times, weights if any(weights) else None)

@@ -10,14 +10,7 @@ from typing import NamedTuple
 
 import simpy
 
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    PerSecond,
-    Ratio,
-    Seconds,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 _ROUNDING = 2.0**-20  # of steps
 _STARVED = 4  # periods in a row without a step, after which no warm-up is awaited
@@ -56,11 +49,7 @@ class Worker:
     """
 
     def __init__(
-        self,
-        clock: simpy.Environment,
-        number: int,
-        times: Iterator[Seconds],
-        warm_up: int,
+        self, clock: simpy.Environment, number: int, times: Iterator[Seconds], warm_up: int
     ) -> None:
         """Begin with nothing done.
 

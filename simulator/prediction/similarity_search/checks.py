@@ -9,9 +9,7 @@ from rehearsal.simulator.errors import Fault
 from rehearsal.simulator.planning.rules.checks import faults_between
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.planning.tables.section import Section
-from rehearsal.simulator.planning.tables.similarity_search import (
-    SimilaritySearchSection,
-)
+from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 
 
 def search_faults(sections: Mapping[str, Section | str]) -> list[Fault]:
@@ -43,24 +41,18 @@ def _index_faults(search: SimilaritySearchSection) -> Iterator[Fault]:
         problem = f"{search.probes:,} probes exceed the {search.cells:,} cells"
         yield Fault(f"{key}.probes", problem, "use at most one probe per cell")
     if search.dimension % search.code_bytes:
-        problem = (
-            f"{search.code_bytes} does not divide the dimension {search.dimension}"
-        )
+        problem = f"{search.code_bytes} does not divide the dimension {search.dimension}"
         remedy = "use a divisor of similarity_search.dimension"
         yield Fault(f"{key}.code_bytes", problem, remedy)
     if search.multi_index and isqrt(search.cells) ** 2 != search.cells:
         problem = f"a multi-index needs a square number of cells, not {search.cells:,}"
-        yield Fault(
-            f"{key}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}"
-        )
+        yield Fault(f"{key}.cells", problem, f"for example, use {isqrt(search.cells) ** 2}")
     if search.k > search.vectors:
         problem = f"{search.k:,} neighbours exceed the {search.vectors:,.0f} vectors"
         yield Fault(f"{key}.k", problem, "use at most similarity_search.vectors")
 
 
-def _shard_faults(
-    search: SimilaritySearchSection, cluster: ClusterSection
-) -> Iterator[Fault]:
+def _shard_faults(search: SimilaritySearchSection, cluster: ClusterSection) -> Iterator[Fault]:
     devices = cluster.num_devices
     if search.shards and devices % search.shards:
         problem = f"{search.shards} shards do not divide {devices} devices"

@@ -16,9 +16,7 @@ from rehearsal.simulator.errors import PlanError
 from rehearsal.simulator.planning.hardware import build_cluster
 from rehearsal.simulator.planning.plan_file import PlanFile
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
-from rehearsal.simulator.planning.tables.similarity_search import (
-    SimilaritySearchSection,
-)
+from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.planning.text.dumping import to_toml
 from rehearsal.simulator.planning.text.reading import SIMILARITY_SEARCH
 from rehearsal.simulator.prediction.similarity_search.checks import search_faults

@@ -20,9 +20,7 @@ from rehearsal.simulator.cost_models.formulas.similarity import (
     cell_search_time,
     scan_time,
 )
-from rehearsal.simulator.planning.tables.similarity_search import (
-    SimilaritySearchSection,
-)
+from rehearsal.simulator.planning.tables.similarity_search import SimilaritySearchSection
 from rehearsal.simulator.prediction.similarity_search.plan import SimilaritySearchPlan
 from rehearsal.simulator.pricing.choice import choose
 from rehearsal.simulator.pricing.placement import group
@@ -30,14 +28,7 @@ from rehearsal.simulator.primitives.mesh import Degrees
 from rehearsal.topologies.hardware import Device
 from rehearsal.topologies.profile import Profile
 from rehearsal.topologies.profile_file import load_profile
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    PerSecond,
-    Ratio,
-    Seconds,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, PerSecond, Ratio, Seconds
 
 SCANNED: Ratio = 0.3
 """Bytes of code that are looked up a second, over the memory's bandwidth.
@@ -142,9 +133,7 @@ class SearchResult:
         }
 
 
-def predict_search(
-    plan: SimilaritySearchPlan, profile: Profile | None = None
-) -> SearchResult:
+def predict_search(plan: SimilaritySearchPlan, profile: Profile | None = None) -> SearchResult:
     """Prediction of a similarity search.
 
     Args:
@@ -162,9 +151,7 @@ def predict_search(
     )
     scan_rate = search.scan_rate or SCANNED * device.memory_bandwidth
     passing = 1.0 if search.passing is None else search.passing
-    scan = scan_time(
-        search.code_bytes, codes / plan.shards, search.probes, passing, scan_rate
-    )
+    scan = scan_time(search.code_bytes, codes / plan.shards, search.probes, passing, scan_rate)
     parts = SearchParts(
         cells_s=_cell_search_time(search, queries, device, profile),
         scan_s=queries * scan,
@@ -202,9 +189,7 @@ def _centroids(search: SimilaritySearchSection) -> tuple[Count, Count]:
     return search.cells, search.dimension
 
 
-def _exchange_time(
-    plan: SimilaritySearchPlan, queries: Count, profile: Profile
-) -> Seconds:
+def _exchange_time(plan: SimilaritySearchPlan, queries: Count, profile: Profile) -> Seconds:
     """Time to give queries to all shards, and to gather their nearest vectors [s]."""
     if plan.shards == 1:
         return 0.0

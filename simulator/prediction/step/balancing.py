@@ -11,9 +11,7 @@ from rehearsal.simulator.pricing.pricer import Pricer
 from rehearsal.topologies.units import Seconds
 
 
-def balanced_by_time(
-    plan: Plan, model: Model, pricer: Pricer
-) -> tuple[int, ...] | None:
+def balanced_by_time(plan: Plan, model: Model, pricer: Pricer) -> tuple[int, ...] | None:
     """Blocks of each stage by priced time; None if a plan wants no balance.
 
     Transfers are left out: all stages but the ends send the same.
@@ -22,10 +20,7 @@ def balanced_by_time(
     if mesh.balance != "time":
         return None
     share = computed_share(plan)
-    times = {
-        layer: _time(plan_passes(plan, layer, share), pricer)
-        for layer in set(model.layers)
-    }
+    times = {layer: _time(plan_passes(plan, layer, share), pricer) for layer in set(model.layers)}
 
     return balanced_sizes(
         tuple(times[layer] for layer in model.layers if layer.role == "block"),

@@ -32,11 +32,7 @@ from rehearsal.simulator.primitives.schedules.actions import Schedule
 from rehearsal.simulator.primitives.workload import Body, Workload
 from rehearsal.topologies.hardware import Cluster
 from rehearsal.topologies.layers import Values
-from rehearsal.topologies.profile import (
-    Profile,
-    launched_as_a_whole,
-    launched_one_by_one,
-)
+from rehearsal.topologies.profile import Profile, launched_as_a_whole, launched_one_by_one
 from rehearsal.topologies.units import Count, Ratio
 
 if TYPE_CHECKING:
@@ -66,13 +62,7 @@ class ScheduledPlan:
     def with_rows(self, rows: Schedule) -> ScheduledPlan:
         """The same stages in some order, without the ops and prices of a job."""
         return ScheduledPlan(
-            self.plan,
-            self.model,
-            self.cluster,
-            self.profile,
-            self.pricer,
-            self.stages,
-            rows,
+            self.plan, self.model, self.cluster, self.profile, self.pricer, self.stages, rows
         )
 
     @property
@@ -156,9 +146,7 @@ def priced(
         if place is None:
             here = in_domains(here, plan.cluster, base.cluster, base.profile)
         microbatches = 1 + max(action.microbatch for action in base.rows[0])
-        routed = route(
-            plan, base.pricer, workload, here, microbatches, may_merge=may_merge
-        )
+        routed = route(plan, base.pricer, workload, here, microbatches, may_merge=may_merge)
         workload = routed.workload
     prices = prices_of(base.pricer, workload)
     if routed:

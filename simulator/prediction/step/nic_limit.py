@@ -17,13 +17,7 @@ from rehearsal.simulator.lowering.known import known_workload
 from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan
 from rehearsal.simulator.pricing.link_fits import link_fits, long_rate
 from rehearsal.simulator.primitives.mesh import Degrees
-from rehearsal.simulator.primitives.workload import (
-    Axis,
-    Beside,
-    Message,
-    Pattern,
-    leaves,
-)
+from rehearsal.simulator.primitives.workload import Axis, Beside, Message, Pattern, leaves
 from rehearsal.topologies.units import Bytes, Ratio, Seconds
 
 _NODES = 4  # of each stage that are looked at; the placement of groups repeats
@@ -51,9 +45,7 @@ def nic_wait(
         return 0.0
     loads = _port_bytes(job)
     fewer = _port_bytes(less) if less and more else loads
-    busiest = max(
-        (size + more * (size - fewer[port]) for port, size in loads.items()), default=0
-    )
+    busiest = max((size + more * (size - fewer[port]) for port, size in loads.items()), default=0)
     link = cluster.network
     rate = max(long_rate(fit, link) for fit in link_fits(link, job.profile))
     return max(busiest / (cluster.adapters_per_node * rate) - step_time, 0.0)

@@ -9,13 +9,7 @@ from weakref import WeakKeyDictionary
 from rehearsal.simulator.engines.order import order_of
 from rehearsal.simulator.pricing.price import Price
 from rehearsal.simulator.pricing.pricer import Pricer
-from rehearsal.simulator.primitives.workload import (
-    Beside,
-    Body,
-    Message,
-    Workload,
-    leaves,
-)
+from rehearsal.simulator.primitives.workload import Beside, Body, Message, Workload, leaves
 
 
 class _Known(NamedTuple):
@@ -52,6 +46,4 @@ def _stays_inside(pricer: Pricer, body: Body) -> bool:
     """Whether all messages of a body are collectives within nodes."""
     items = (item for item, _, _ in leaves(body.items, body.phase))
     sent = (item.message if isinstance(item, Beside) else item for item in items)
-    return all(
-        pricer.is_inside(message) for message in sent if isinstance(message, Message)
-    )
+    return all(pricer.is_inside(message) for message in sent if isinstance(message, Message))

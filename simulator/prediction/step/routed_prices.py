@@ -40,9 +40,7 @@ def routed_prices(
     return prices
 
 
-def _price(
-    pricer: Pricer, items: Iterable[Item], phase: Phase, sent: Mapping[int, Price]
-) -> Price:
+def _price(pricer: Pricer, items: Iterable[Item], phase: Phase, sent: Mapping[int, Price]) -> Price:
     """Price of items in a row, given those of some messages by their identity."""
 
     def of(item: Item) -> Price:

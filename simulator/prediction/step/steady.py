@@ -31,13 +31,7 @@ from rehearsal.simulator.lowering.plan_schedule import rows_of
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.planning.tables.cluster import ClusterSection
 from rehearsal.simulator.prediction.step.backlog import back_to_back, only_the_end_waits
-from rehearsal.simulator.prediction.step.job import (
-    Job,
-    ScheduledPlan,
-    in_order,
-    job_graph,
-    priced,
-)
+from rehearsal.simulator.prediction.step.job import Job, ScheduledPlan, in_order, job_graph, priced
 from rehearsal.simulator.prediction.step.nic_limit import nic_wait
 from rehearsal.simulator.prediction.step.step_time import step_time
 from rehearsal.simulator.primitives.schedules.actions import Action
@@ -115,9 +109,7 @@ def microbatches_to_run(
     return microbatches
 
 
-def few_rounds(
-    base: ScheduledPlan, run: Callable[[Job], Run], *, seed: int = 0
-) -> Steady | None:
+def few_rounds(base: ScheduledPlan, run: Callable[[Job], Run], *, seed: int = 0) -> Steady | None:
     """A short step that says all about a long one; None where only all rounds do.
 
     Args:
@@ -135,9 +127,7 @@ def few_rounds(
     return None
 
 
-def short_steps(
-    base: ScheduledPlan,
-) -> Iterator[tuple[ScheduledPlan, ScheduledPlan, int]]:
+def short_steps(base: ScheduledPlan) -> Iterator[tuple[ScheduledPlan, ScheduledPlan, int]]:
     """Pairs of ever longer steps of which the second has a round more than the first.
 
     With each comes how many rounds the long step has beyond the second.
@@ -152,9 +142,7 @@ def short_steps(
 def _numbers(plan: Plan) -> Iterator[tuple[int, int]]:
     """Ever more rounds that are worth a try, with the micro-batches of one [1]."""
     mesh = plan.parallelism
-    return _numbers_of(
-        plan.cluster, mesh.schedule, mesh.pipeline, plan.num_microbatches
-    )
+    return _numbers_of(plan.cluster, mesh.schedule, mesh.pipeline, plan.num_microbatches)
 
 
 def _numbers_of(
@@ -428,9 +416,7 @@ def _is_periodic(
     return True
 
 
-def _is_host_steady(
-    run: Run, rank: _Repeats, place: int, time: Seconds, rounding: Seconds
-) -> bool:
+def _is_host_steady(run: Run, rank: _Repeats, place: int, time: Seconds, rounding: Seconds) -> bool:
     """Whether a host has the period of its device, or is too far ahead to matter.
 
     A host that gains on its device in every round may still delay ops of a short step,

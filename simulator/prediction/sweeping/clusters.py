@@ -130,9 +130,7 @@ def _ray_version(ray: Any, address: str) -> str:
     try:
         version: str = ray.get(version_task(ray).remote())
     except ray.exceptions.RayError as error:
-        problem = (
-            f"the workers at {address} cannot run rehearsal; is it installed there?"
-        )
+        problem = f"the workers at {address} cannot run rehearsal; is it installed there?"
         raise NoCluster(f"{problem} Ray reported: {error}") from None
     return version
 
@@ -154,10 +152,7 @@ def _check(address: str, versions: Callable[[], Iterable[str]]) -> None:
     except (ImportError, AttributeError):
         is_same = False
     if not is_same:
-        problem = (
-            "rehearsal is missing or has a different version on the workers at "
-            f"{address}"
-        )
+        problem = f"rehearsal is missing or has a different version on the workers at {address}"
         raise NoCluster(f"{problem}; install the same version there")
 
 

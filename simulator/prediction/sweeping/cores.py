@@ -71,11 +71,7 @@ class Cores:
         self._stack.close()
 
     def each(
-        self,
-        function: Callable[[_Task], _Done],
-        tasks: Sequence[_Task],
-        *,
-        is_open: bool = False,
+        self, function: Callable[[_Task], _Done], tasks: Sequence[_Task], *, is_open: bool = False
     ) -> Iterator[tuple[int, _Done]]:
         """Position and result of each task, as they come.
 
@@ -121,10 +117,7 @@ class Cores:
         return self._backend if self._backend.cores > 1 or self._is_given else None
 
     def _spread(
-        self,
-        backend: Backend,
-        function: Callable[[_Task], _Done],
-        tasks: list[tuple[int, _Task]],
+        self, backend: Backend, function: Callable[[_Task], _Done], tasks: list[tuple[int, _Task]]
     ) -> Generator[tuple[int, _Done]]:
         """Results of chunks of tasks; in rounds where a back end returns lists."""
         from joblib import Parallel, delayed, parallel_config
@@ -136,10 +129,7 @@ class Cores:
         for first in range(0, len(chunks), per_round):
             with parallel_config(n_jobs=-1, **backend.options):
                 parallel = Parallel(return_as=way, batch_size=1)
-            calls = (
-                delayed(_done)(function, chunk)
-                for chunk in chunks[first : first + per_round]
-            )
+            calls = (delayed(_done)(function, chunk) for chunk in chunks[first : first + per_round])
             found = parallel(calls)
             try:
                 for results in found:
@@ -163,9 +153,7 @@ def _end(found: Any) -> None:
             found.close()
 
 
-def _done(
-    function: Callable[[Any], Any], tasks: list[tuple[int, Any]]
-) -> list[tuple[int, Any]]:
+def _done(function: Callable[[Any], Any], tasks: list[tuple[int, Any]]) -> list[tuple[int, Any]]:
     """Results of a chunk, in another process."""
     _handed.task = function
     try:

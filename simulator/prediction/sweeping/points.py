@@ -10,14 +10,7 @@ from typing import Any, Literal
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.results.prediction import Status
-from rehearsal.topologies.units import (
-    Bytes,
-    Flop,
-    FlopPerSecond,
-    PerSecond,
-    Ratio,
-    Seconds,
-)
+from rehearsal.topologies.units import Bytes, Flop, FlopPerSecond, PerSecond, Ratio, Seconds
 
 SIZES = frozenset({"cluster.nodes", "cluster.devices_per_node"})
 """Keys that change the number of devices."""
@@ -143,8 +136,7 @@ def short_names(keys: tuple[str, ...]) -> dict[str, str]:
     """
     last = [key.rpartition(".")[2] for key in keys]
     return {
-        key: name if last.count(name) == 1 else key
-        for key, name in zip(keys, last, strict=True)
+        key: name if last.count(name) == 1 else key for key, name in zip(keys, last, strict=True)
     }
 
 

@@ -18,11 +18,7 @@ from rehearsal.simulator.prediction.results.metrics import Breakdown
 from rehearsal.simulator.prediction.sweeping.cores import Cores
 from rehearsal.simulator.prediction.sweeping.kept import Kept
 from rehearsal.simulator.prediction.sweeping.measuring import Method, measured
-from rehearsal.simulator.prediction.sweeping.points import (
-    Measures,
-    Point,
-    PointStatus,
-)
+from rehearsal.simulator.prediction.sweeping.points import Measures, Point, PointStatus
 
 
 class Question(NamedTuple):
@@ -62,10 +58,7 @@ class Predictions:
         self.num_known = 0
 
     def each(
-        self,
-        questions: Sequence[Question],
-        *,
-        is_open: bool = False,
+        self, questions: Sequence[Question], *, is_open: bool = False
     ) -> Iterator[tuple[int, Point]]:
         """Position and answer of each question, as they come; see `Cores.each`."""
         names = [_name(question) for question in questions]

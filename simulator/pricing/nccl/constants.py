@@ -8,14 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from rehearsal.topologies.units import (
-    Bytes,
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-    parse_quantity,
-)
+from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 Protocol = Literal["ll", "ll128", "simple"]
 Generation = Literal["volta", "ampere", "hopper", "blackwell"]
@@ -84,12 +77,8 @@ def _each(*rates: float) -> tuple[BytesPerSecond, ...]:
 
 
 CAPS: dict[Generation, Caps] = {
-    "volta": Caps(
-        39 * _RATE, 20 * _RATE, _each(26.5, 18.5, 10), _each(20, 20, 20), (), 0
-    ),
-    "ampere": Caps(
-        87.7 * _RATE, 20 * _RATE, _each(24, 23.6, 17.8), _each(20, 20, 20), (), 0
-    ),
+    "volta": Caps(39 * _RATE, 20 * _RATE, _each(26.5, 18.5, 10), _each(20, 20, 20), (), 0),
+    "ampere": Caps(87.7 * _RATE, 20 * _RATE, _each(24, 23.6, 17.8), _each(20, 20, 20), (), 0),
     "hopper": Caps(
         141 * _RATE,
         36.7 * _RATE,
@@ -99,12 +88,7 @@ CAPS: dict[Generation, Caps] = {
         0.85,
     ),
     "blackwell": Caps(
-        282 * _RATE,
-        40 * _RATE,
-        _each(70, 42.8, 24),
-        _each(55.6, 31.67, 20),
-        _each(0, 96, 80),
-        0.74,
+        282 * _RATE, 40 * _RATE, _each(70, 42.8, 24), _each(55.6, 31.67, 20), _each(0, 96, 80), 0.74
     ),
 }
 LL_BETWEEN: tuple[BytesPerSecond, ...] = _each(39, 20.4)  # 2 and more nodes

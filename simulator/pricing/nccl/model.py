@@ -173,9 +173,7 @@ def known_size(size: Bytes, group: Communicator) -> Bytes:
     return constants.NEVER if is_large else 0.0
 
 
-def _ring(
-    pattern: Pattern, size: Bytes, group: Communicator, protocol: Protocol
-) -> Estimate:
+def _ring(pattern: Pattern, size: Bytes, group: Communicator, protocol: Protocol) -> Estimate:
     """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
     passes, ranks, nodes = PASSES[pattern], group.num_ranks, group.num_nodes
     step, is_spread = RING[protocol], nodes > 1
@@ -246,9 +244,7 @@ def _switches(pattern: Pattern, group: Communicator, adding: Channels) -> Estima
         rate = rate * (group.per_node - 1) / group.per_node
         is_open = is_open * (ranks <= constants.MOST_GATHERED)
     bandwidth = count * min(rate, adding.between) * ranks / (passes * (ranks - 1))
-    return Estimate(
-        "in-network", "simple", constants.NVLS, max(bandwidth, 1), is_open=is_open
-    )
+    return Estimate("in-network", "simple", constants.NVLS, max(bandwidth, 1), is_open=is_open)
 
 
 def _switch_tree(group: Communicator, adding: Channels) -> Estimate:

@@ -6,22 +6,13 @@ chooses is its own (`rccl.py`); the times are those of NCCL on A100.
 
 from __future__ import annotations
 
-from rehearsal.simulator.cost_models.formulas.elementwise import (
-    maximum,
-    minimum,
-)
+from rehearsal.simulator.cost_models.formulas.elementwise import maximum, minimum
 from rehearsal.simulator.pricing.link_fits import REMOTE, cable_share
 from rehearsal.simulator.pricing.nccl.constants import POSTED, POSTING, Generation
 from rehearsal.simulator.pricing.nccl.rccl import AMD
 from rehearsal.simulator.pricing.nccl.search import NETWORK, USUAL_WAITS, Place
 from rehearsal.topologies.hardware import Cluster, Link
-from rehearsal.topologies.units import (
-    BytesPerSecond,
-    Count,
-    Ratio,
-    Seconds,
-    parse_quantity,
-)
+from rehearsal.topologies.units import BytesPerSecond, Count, Ratio, Seconds, parse_quantity
 
 _GENERATIONS: dict[str, Generation] = {
     "volta": "volta",
@@ -67,11 +58,7 @@ def posting_time(cluster: Cluster) -> Seconds:
 
 
 def place_of(
-    cluster: Cluster,
-    num_ranks: Count,
-    num_nodes: Count,
-    adapters: Count,
-    carried: BytesPerSecond,
+    cluster: Cluster, num_ranks: Count, num_nodes: Count, adapters: Count, carried: BytesPerSecond
 ) -> Place | None:
     """Place of a group; None where another library runs.
 

@@ -72,9 +72,7 @@ def _tenths(*values: float) -> tuple[Ratio, ...]:
 _SMALL_RING_3 = _tenths(*[1] * 11, 10, 2, 10, 4, 4, 1, 2, 2, 1)
 _SMALL_TREE_3 = _tenths(*[1] * 6, *[10] * 5, 6, 10, 9, 10, 10, 1)
 _STEPS_3 = Steps((0.8, 0.8, 2.1), (9.5, 9.5, 320), (0.08, 0.08, 1), (0.08, 0.08, 1), ())
-_TREES_3 = Steps(
-    (0.9, 0.9, 2.3), (10.5, 10.5, 25), (0.06, 0.06, 0.11), (0.06, 0.06, 0.59), ()
-)
+_TREES_3 = Steps((0.9, 0.9, 2.3), (10.5, 10.5, 25), (0.06, 0.06, 0.11), (0.06, 0.06, 0.59), ())
 _TUNINGS: dict[Architecture, Tuning] = {
     "cdna-2": Tuning(
         Steps(
@@ -85,9 +83,7 @@ _TUNINGS: dict[Architecture, Tuning] = {
             (
                 _tenths(1, 1, 1, 1, 1, 2, 4, 2, 3, 5, 3, 1, 5, 5, 3, 2, 2, 1),
                 _tenths(*[1] * 9, 3, *[10] * 6, 8, 7, 5, 4, 4, 3),
-                _tenths(
-                    *(10, 8, 2, 10, 10, 3, 10, 1, 1, 2, 2, 1, 5, 10, 8, 8, 10, 9, 10)
-                ),
+                _tenths(*(10, 8, 2, 10, 10, 3, 10, 1, 1, 2, 2, 1, 5, 10, 8, 8, 10, 9, 10)),
             ),
         ),
         Steps(
@@ -97,9 +93,7 @@ _TUNINGS: dict[Architecture, Tuning] = {
             (0.04, 0.22, 0.95),
             (
                 _tenths(1, 2, 1, 1, 9, 3, 4, 1, 2, 4, 2, 1, 3, 3, 2, 2, 2, 1),
-                _tenths(
-                    *(1, 3, 10, 1, 5, 10, 9, 10, 10, 10, 3, 1, 4, 5, 5, 4, 4, 3, 3, 2)
-                ),
+                _tenths(*(1, 3, 10, 1, 5, 10, 9, 10, 10, 10, 3, 1, 4, 5, 5, 4, 4, 3, 3, 2)),
                 _tenths(
                     *(2, 10, 1, 1, 7, 2, 4, 1, 1, 3, 4, 3, 6, 8, 10, 10, 10, 10, 9),
                     *(8, 8, 8, 8, 8, 9),
@@ -109,15 +103,9 @@ _TUNINGS: dict[Architecture, Tuning] = {
         has_simple_tree=True,
     ),
     "cdna-3": Tuning(
-        _STEPS_3._replace(
-            shares=(_SMALL_RING_3, _SMALL_RING_3, _tenths(*[1] * 22, 7, 2, 10))
-        ),
+        _STEPS_3._replace(shares=(_SMALL_RING_3, _SMALL_RING_3, _tenths(*[1] * 22, 7, 2, 10))),
         _TREES_3._replace(
-            shares=(
-                _SMALL_TREE_3,
-                _SMALL_TREE_3,
-                _tenths(*[1] * 15, 7, *[10] * 5, 7, 7, 5, 6),
-            )
+            shares=(_SMALL_TREE_3, _SMALL_TREE_3, _tenths(*[1] * 15, 7, *[10] * 5, 7, 7, 5, 6))
         ),
         has_simple_tree=False,
     ),
@@ -132,10 +120,7 @@ _TUNINGS: dict[Architecture, Tuning] = {
         _TREES_3._replace(
             shares=(
                 _SMALL_TREE_3,
-                _tenths(
-                    *(*[1] * 6, *[10] * 5, 6, 10, 9, *[10] * 5),
-                    *(20, 20, 10, 1, 9, 9, 1),
-                ),
+                _tenths(*(*[1] * 6, *[10] * 5, 6, 10, 9, *[10] * 5), *(20, 20, 10, 1, 9, 9, 1)),
                 _tenths(*[1] * 15, 7, 10, *[1] * 5, 7, 1.5, 6, 1, 6),
             )
         ),
@@ -145,11 +130,7 @@ _TUNINGS: dict[Architecture, Tuning] = {
 
 
 def expected_time(
-    pattern: Pattern,
-    algorithm: str,
-    size: Bytes,
-    group: Communicator,
-    architecture: Architecture,
+    pattern: Pattern, algorithm: str, size: Bytes, group: Communicator, architecture: Architecture
 ) -> Seconds:
     """Least time that RCCL expects of an algorithm; for ever if it has none.
 
@@ -168,9 +149,7 @@ def expected_time(
     return NEVER
 
 
-def _rings(
-    pattern: Pattern, size: Bytes, group: Communicator, steps: Steps
-) -> Iterator[Seconds]:
+def _rings(pattern: Pattern, size: Bytes, group: Communicator, steps: Steps) -> Iterator[Seconds]:
     """λ = α₀ + r [(n - m) max(αᵢ, o) + (m - 1) αₑ], B = β n / (r (n - 1))."""
     passes, ranks, nodes = PASSES[pattern], group.num_ranks, group.num_nodes
     rate = _rate(group) * ranks / (passes * (ranks - 1))
@@ -190,9 +169,7 @@ def _trees(size: Bytes, group: Communicator, tuning: Tuning) -> Iterator[Seconds
         inside = (group.per_node - 1) * steps.inside[place]
         waits = 2 * (inside + group.levels * steps.between[place])
         rate = _rate(group) / 2 * _width(steps, place, group)
-        time = MICROSECOND * (base + waits) + size / (
-            rate * _share(steps.shares[place], size)
-        )
+        time = MICROSECOND * (base + waits) + size / (rate * _share(steps.shares[place], size))
         is_simple = place == len(_BASES) - 1
         is_open = tuning.has_simple_tree or not is_simple
         yield time if is_open or nodes > 1 else NEVER
@@ -201,9 +178,7 @@ def _trees(size: Bytes, group: Communicator, tuning: Tuning) -> Iterator[Seconds
 def _rate(group: Communicator) -> float:
     """Rate of all channels, c b [B/s]."""
     channels = group.ring
-    return channels.number * (
-        channels.between if group.num_nodes > 1 else channels.inside
-    )
+    return channels.number * (channels.between if group.num_nodes > 1 else channels.inside)
 
 
 def _width(steps: Steps, place: int, group: Communicator) -> Ratio:

@@ -21,11 +21,7 @@ from rehearsal.simulator.pricing.nccl.constants import (
     RACK,
     Generation,
 )
-from rehearsal.simulator.pricing.nccl.model import (
-    Channels,
-    Communicator,
-    Estimate,
-)
+from rehearsal.simulator.pricing.nccl.model import Channels, Communicator, Estimate
 from rehearsal.simulator.pricing.nccl.rccl import Architecture
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Ratio, Seconds
 

@@ -58,10 +58,7 @@ def automatic(pipeline: int, microbatches: int, times: Times, limit: Count) -> S
     ]
     for depth in (1, 2):
         if depth * (pipeline - 1) + 1 <= limit:
-            rows = (
-                zero_bubble(rank, pipeline, microbatches, depth)
-                for rank in range(pipeline)
-            )
+            rows = (zero_bubble(rank, pipeline, microbatches, depth) for rank in range(pipeline))
             candidates.append(tuple(rows))
     return min(candidates, key=lambda rows: longest_row(rows, times))
 
@@ -106,13 +103,7 @@ class _Search:
     """One run of the clock; `run` is called once."""
 
     def __init__(
-        self,
-        pipeline: int,
-        microbatches: int,
-        times: Times,
-        limit: Count,
-        *,
-        may_swap: bool,
+        self, pipeline: int, microbatches: int, times: Times, limit: Count, *, may_swap: bool
     ) -> None:
         """Prepare; `may_swap` lets I go first while the F whose turn it is lacks."""
         self.last = pipeline - 1
@@ -229,11 +220,7 @@ def longest_row(rows: Schedule, times: Times) -> Seconds:
     Steps of such rows follow one another without a gap on that rank, if no rank waits
     for the others between steps.
     """
-    durations = {
-        "F": times.forward,
-        "I": times.backward_input,
-        "W": times.backward_weight,
-    }
+    durations = {"F": times.forward, "I": times.backward_input, "W": times.backward_weight}
     ends = _Ends(len(rows))
     free, begin, places = ([0.0] * len(rows), [0.0] * len(rows), [0] * len(rows))
     is_moving = True

@@ -196,11 +196,7 @@ SCHEDULES: dict[str, NamedSchedule] = {
     "interleaved": NamedSchedule(
         rows=_rank_by_rank(
             lambda rank, shape: interleaved(
-                rank,
-                shape.pipeline,
-                shape.microbatches,
-                shape.chunks,
-                is_paired=shape.is_paired,
+                rank, shape.pipeline, shape.microbatches, shape.chunks, is_paired=shape.is_paired
             )
         ),
         allows=_in_rounds,
@@ -229,27 +225,20 @@ SCHEDULES: dict[str, NamedSchedule] = {
     ),
     "zb-auto": NamedSchedule(
         rows=lambda shape: automatic(
-            shape.pipeline,
-            shape.microbatches,
-            shape.times,
-            shape.limit * shape.pipeline,
+            shape.pipeline, shape.microbatches, shape.times, shape.limit * shape.pipeline
         ),
         allows=_anything,
         placement=_loop,
     ),
     "zb-v": NamedSchedule(
-        rows=_rank_by_rank(
-            lambda rank, shape: vee(rank, shape.pipeline, shape.microbatches)
-        ),
+        rows=_rank_by_rank(lambda rank, shape: vee(rank, shape.pipeline, shape.microbatches)),
         allows=_twice_the_pipeline,
         placement=_fold,
         chunks=2,
         rounds=lambda pipeline: Rounds(1, 2 * pipeline + _APART),
     ),
     "dualpipe": NamedSchedule(
-        rows=_rank_by_rank(
-            lambda rank, shape: dual(rank, shape.pipeline, shape.microbatches)
-        ),
+        rows=_rank_by_rank(lambda rank, shape: dual(rank, shape.pipeline, shape.microbatches)),
         allows=_in_two_halves,
         placement=_both_ways,
         pairs=of_both_ways,
@@ -257,9 +246,7 @@ SCHEDULES: dict[str, NamedSchedule] = {
         rounds=lambda pipeline: Rounds(2, 2 * pipeline + _APART),
     ),
     "dualpipe-v": NamedSchedule(
-        rows=_rank_by_rank(
-            lambda rank, shape: dual_vee(rank, shape.pipeline, shape.microbatches)
-        ),
+        rows=_rank_by_rank(lambda rank, shape: dual_vee(rank, shape.pipeline, shape.microbatches)),
         allows=_twice_the_pipeline,
         placement=_fold,
         chunks=2,

@@ -5,12 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from rehearsal.calibration.emulation.blueprint import (
-    address_of,
-    cable_name,
-    chambers,
-    ways,
-)
+from rehearsal.calibration.emulation.blueprint import address_of, cable_name, chambers, ways
 from rehearsal.calibration.emulation.errors import EmulationError
 from rehearsal.calibration.emulation.shape import Shape, Shaped, lines
 from rehearsal.topologies.graphs import build
@@ -60,9 +55,7 @@ def test_both_ends_of_every_cable_know_each_other(family, parameters):
     network = wiring_of(family, parameters).network
     told = [
         "\n".join(chamber.ip)
-        for chamber in chambers(
-            wiring_of(family, parameters), Shape(), with_delay=False
-        )
+        for chamber in chambers(wiring_of(family, parameters), Shape(), with_delay=False)
     ]
     for link in range(network.num_links):
         here, there = int(network.source[link]), int(network.target[link])

@@ -69,9 +69,7 @@ def spaces_of(network):
 def sleeping(network, host):
     """Start a process with a child of its own, which are both in for long."""
     process = network.run(
-        host,
-        ["/bin/sh", "-c", "sleep 1000 & echo begun; wait"],
-        stdout=subprocess.PIPE,
+        host, ["/bin/sh", "-c", "sleep 1000 & echo begun; wait"], stdout=subprocess.PIPE
     )
     assert process.stdout.readline() == b"begun\n"
     process.stdout.close()
@@ -82,10 +80,7 @@ def test_a_process_runs_in_its_host_with_its_environment_and_exit_code():
     with emulated() as network:
         program = "import os, sys; print(os.environ['WORD']); sys.exit(7)"
         process = network.run(
-            2,
-            [sys.executable, "-c", program],
-            {"WORD": "inside"},
-            stdout=subprocess.PIPE,
+            2, [sys.executable, "-c", program], {"WORD": "inside"}, stdout=subprocess.PIPE
         )
         assert process.communicate()[0] == b"inside\n"
         assert process.returncode == 7
@@ -117,9 +112,7 @@ def test_exactly_the_predicted_links_carry_the_bytes(family, parameters, pair):
         assert not before.any()
         exchange(network, [Flow(*pair, size)])
         carried = network.carried()
-        there, back = (
-            network.wiring.routes([ends]).of(0)[0] for ends in (pair, pair[::-1])
-        )
+        there, back = (network.wiring.routes([ends]).of(0)[0] for ends in (pair, pair[::-1]))
         assert {*there, *back} == set(carried.nonzero()[0].tolist())
         assert all(size <= carried[link] <= 1.02 * size + 2000 for link in there)
         assert all(carried[link] <= 0.02 * size + 2000 for link in back)
@@ -130,9 +123,7 @@ def test_an_unplugged_cable_is_named_and_can_be_plugged_in_again():
         link = int(network.wiring.routes([(0, 1)]).of(0)[0][0])
         network.set_link(link, up=False)
         assert sorted((link, link ^ 1)) == list(network.links_down())
-        with pytest.raises(
-            EmulationError, match=r"host \d.*disconnected links: host 0 → host 1"
-        ):
+        with pytest.raises(EmulationError, match=r"host \d.*disconnected links: host 0 → host 1"):
             exchange(network, [Flow(0, 1, 1000)], limit=2)
         network.set_link(link ^ 1, up=True)
         assert network.links_down() == ()
@@ -142,8 +133,7 @@ def test_an_unplugged_cable_is_named_and_can_be_plugged_in_again():
 def test_a_cable_unplugged_under_way_breaks_the_flow_and_is_named():
     wiring = Wiring(network=build("ring", hosts=6, **LINK), spread="one")
     _, far = sorted(
-        wiring.routes([(0, 2)]).of(0)[0].tolist(),
-        key=lambda link: wiring.network.target[link] == 2,
+        wiring.routes([(0, 2)]).of(0)[0].tolist(), key=lambda link: wiring.network.target[link] == 2
     )
     # Two retries end after 0.2 + 0.4 + 0.8 s; the flow would take 8 s.
     with EmulatedNetwork(wiring, Shape(num_retries=2)) as network:
@@ -310,10 +300,7 @@ with EmulatedNetwork(Wiring(network=graph)) as network:
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
 def test_nothing_is_left_if_the_parent_is_killed(mark, blow):
     parent = subprocess.Popen(
-        [sys.executable, "-c", PARENT],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
+        [sys.executable, "-c", PARENT], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     )
     with parent.stdout:
         holder, spaces = parent.stdout.readline().split(maxsplit=1)

@@ -53,9 +53,7 @@ def measured(network, flows, expected):
 @pytest.mark.parametrize("queueing", ["fair", "first-come"])
 def test_one_flow_has_the_shaped_rate(queueing):
     size = 1_500_000
-    with EmulatedNetwork(
-        wiring_of("ring", hosts=2), Shape(queueing=queueing)
-    ) as network:
+    with EmulatedNetwork(wiring_of("ring", hosts=2), Shape(queueing=queueing)) as network:
         (time,) = measured(network, [Flow(0, 1, size)], alone(size))
     assert time < DISTURBED * alone(size)
 
@@ -86,9 +84,7 @@ def test_contention_is_as_predicted():
     wiring = wiring_of("ring", hosts=5)
     rng = Random(7)
     flows = [
-        Flow(
-            sender, (sender + 1 + rng.randrange(2)) % 5, rng.randrange(300_000, 900_000)
-        )
+        Flow(sender, (sender + 1 + rng.randrange(2)) % 5, rng.randrange(300_000, 900_000))
         for sender in range(5)
     ]
     expected = predict(wiring, flows, CONSTANTS)

@@ -24,9 +24,7 @@ def test_a_missing_command_is_named_with_its_package(monkeypatch, name, package)
         "which",
         lambda asked, path: None if asked == name else which("true", path=path),
     )
-    with pytest.raises(
-        EmulationUnavailable, match=f"'{name}' not found; install {package}"
-    ):
+    with pytest.raises(EmulationUnavailable, match=f"'{name}' not found; install {package}"):
         machine.require("fair")
 
 
@@ -40,9 +38,7 @@ def test_a_missing_command_is_named_with_its_package(monkeypatch, name, package)
         ("namespaces veth tbf", "/proc/sys"),
     ],
 )
-def test_the_first_thing_that_fails_is_the_reason(
-    monkeypatch, tmp_path, passed, lacking
-):
+def test_the_first_thing_that_fails_is_the_reason(monkeypatch, tmp_path, passed, lacking):
     fake = tmp_path / "unshare"
     fake.write_text(f"#!/bin/sh\necho {passed}\necho not here >&2\n")
     fake.chmod(0o755)

@@ -206,9 +206,7 @@ def test_after_a_barrier_everyone_has_heard_of_all(row, num_ranks):
 @laws
 def test_sizes_are_those_of_the_blocks(row, case):
     num_ranks, size, options = case
-    if row.pattern in {"barrier", "neighbour-exchange"} or row.allows(
-        num_ranks, options
-    ):
+    if row.pattern in {"barrier", "neighbour-exchange"} or row.allows(num_ranks, options):
         return
     whole = size * num_ranks if row.pattern == "all-to-all" else size
     for step in row.sends(num_ranks, size, options):

@@ -9,9 +9,7 @@ from rehearsal.simulator.cost_models.collectives import TABLE, Options
 from rehearsal.simulator.cost_models.formulas.collectives import num_doublings, num_hops
 
 laws = settings(derandomize=True, deadline=None, max_examples=25, database=None)
-rows = pytest.mark.parametrize(
-    "row", TABLE.values(), ids=lambda r: f"{r.pattern}-{r.name}"
-)
+rows = pytest.mark.parametrize("row", TABLE.values(), ids=lambda r: f"{r.pattern}-{r.name}")
 
 AT_ONCE = {"direct", "central", "sharded", "parameter-server", "sharded-servers"}
 ranks = st.integers(1, 32)
@@ -153,8 +151,7 @@ def test_pieces_are_best_where_the_grain_is_latency_times_bandwidth(key, num_ran
     latency, bandwidth, size = 2e-6, 1e10, 1e8
     grains = latency * bandwidth * 1.1 ** np.arange(-20, 21)
     times = [
-        row.time(size, num_ranks, latency, bandwidth, Options(grain=grain))
-        for grain in grains
+        row.time(size, num_ranks, latency, bandwidth, Options(grain=grain)) for grain in grains
     ]
     assert abs(int(np.argmin(times)) - 20) <= 1
 

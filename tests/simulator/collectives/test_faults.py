@@ -11,20 +11,10 @@ from rehearsal.simulator.cost_models.collectives import TABLE, Options
 @pytest.mark.parametrize(
     ("pattern", "name", "options", "message"),
     [
-        (
-            "all-gather",
-            "recursive-doubling",
-            {},
-            "takes a power of two of ranks, not 6",
-        ),
+        ("all-gather", "recursive-doubling", {}, "takes a power of two of ranks, not 6"),
         ("all-reduce", "hierarchical", {"per_node": 4}, "per_node = 4 does not divide"),
         ("all-reduce", "torus-2d", {"columns": 5}, "columns = 5 does not divide 6"),
-        (
-            "all-reduce",
-            "multi-ring",
-            {"num_rings": 0},
-            "takes at least one ring, not 0",
-        ),
+        ("all-reduce", "multi-ring", {"num_rings": 0}, "takes at least one ring, not 0"),
         ("all-reduce", "multi-ring", {"orders": ((0, 1),)}, "each of 6 ranks once"),
         ("broadcast", "chain", {"root": 6}, "root 6 is none of 6 ranks"),
         ("push", "sharded", {"num_servers": 0}, "takes at least one server, not 0"),
@@ -32,12 +22,7 @@ from rehearsal.simulator.cost_models.collectives import TABLE, Options
             *("pull", "sharded", {"num_servers": 7, "is_colocated": True}),
             "7 servers do not fit on 6 workers",
         ),
-        (
-            "neighbour-exchange",
-            "direct",
-            {"pairs": ((1, 1),)},
-            "pair (1, 1) is not two",
-        ),
+        ("neighbour-exchange", "direct", {"pairs": ((1, 1),)}, "pair (1, 1) is not two"),
     ],
 )
 def test_what_cannot_be_done_says_why(pattern, name, options, message):

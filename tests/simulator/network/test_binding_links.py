@@ -49,9 +49,7 @@ def test_links_that_differ_in_phases_are_one_with_the_greatest_load():
     assert found == [[[(0, 1.0)]], [[(0, 1.0)]], [[(0, 0.5)]]]
 
 
-hops = st.dictionaries(
-    st.integers(0, 5), st.sampled_from([0.25, 0.5, 1.0]), min_size=1, max_size=6
-)
+hops = st.dictionaries(st.integers(0, 5), st.sampled_from([0.25, 0.5, 1.0]), min_size=1, max_size=6)
 kinds = st.lists(hops, min_size=1, max_size=4)
 
 
@@ -63,19 +61,13 @@ kinds = st.lists(hops, min_size=1, max_size=4)
     st.lists(st.integers(0, 3), min_size=1, max_size=7),
 )
 def test_rates_are_the_same_without_the_other_links(kinds, sets, bandwidth, sent):
-    flows, in_turn, width = (
-        flows_of(*kinds),
-        [flows_of(*one) for one in sets],
-        bandwidth,
-    )
+    flows, in_turn, width = (flows_of(*kinds), [flows_of(*one) for one in sets], bandwidth)
     binding = BindingLinks([flows], [[one] for one in in_turn], np.array(width))
     under_way = [subset(flows, np.array(sent) % len(kinds))]
     under_way += [subset(one, np.array(sent[:1]) % len(one.weight)) for one in in_turn]
     lean = [binding.lean(each) for each in under_way]
     assert min(np.diff(each.start).min() for each in lean) > 0
-    found, expected = (
-        fair_rates(joined(each), np.array(width)) for each in (lean, under_way)
-    )
+    found, expected = (fair_rates(joined(each), np.array(width)) for each in (lean, under_way))
     np.testing.assert_allclose(found, expected, rtol=1e-11)
 
 

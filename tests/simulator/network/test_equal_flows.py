@@ -29,9 +29,7 @@ def ends_of(start, clock, sends):
 def test_flows_end_as_on_the_fluid_network(seed):
     # One port that all share, behind links of two speeds that each has to itself.
     draw = random.Random(seed)
-    sends = [
-        (draw.uniform(0, 3), draw.randrange(2), draw.uniform(1, 9)) for _ in range(40)
-    ]
+    sends = [(draw.uniform(0, 3), draw.randrange(2), draw.uniform(1, 9)) for _ in range(40)]
     port, limits = 10.0, (1.0, 4.0)
     clock = Clock()
     ports = [

@@ -91,9 +91,7 @@ def scenarios(draw):
     sends = st.lists(st.tuples(host, host, size), min_size=1, max_size=6)
     rounds = []
     for some in draw(st.lists(sends, min_size=1, max_size=4)):
-        sender, receiver, sizes = (
-            np.array(column) for column in zip(*some, strict=True)
-        )
+        sender, receiver, sizes = (np.array(column) for column in zip(*some, strict=True))
         rounds.append(Round(sender, receiver, sizes, draw(st.integers(1, 2))))
     late = draw(st.dictionaries(host, st.sampled_from([0.5, 3.0]), max_size=2))
     return router, rounds, draw(st.sampled_from([0.0, 0.5])), late

@@ -7,12 +7,7 @@ from hypothesis import strategies as st
 
 from rehearsal.simulator.cost_models.collectives.table import TABLE
 from rehearsal.simulator.engines.clock import Clock
-from rehearsal.simulator.engines.network import (
-    FluidNetwork,
-    Traffic,
-    expanded,
-    fair_rates,
-)
+from rehearsal.simulator.engines.network import FluidNetwork, Traffic, expanded, fair_rates
 from rehearsal.simulator.engines.network.few_flows import FewFlows, Flow, routes_of
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.wiring import Wiring
@@ -62,22 +57,16 @@ def test_a_change_gives_the_rates_of_a_whole_solution(scenario):
         under_way = few.flows()
         shares = [dict(flow.route.hops) for flow in under_way]
         if shares:
-            whole = fair_rates(
-                flows_of(shares, [f.weight for f in under_way]), bandwidth
-            )
+            whole = fair_rates(flows_of(shares, [f.weight for f in under_way]), bandwidth)
             assert [f.rate for f in under_way] == pytest.approx(whole, rel=1e-9)
     assert sorted(over) == list(range(len(sizes)))
 
 
-@pytest.mark.parametrize(
-    "collective", [("all-reduce", "ring"), ("all-to-all", "pairwise")]
-)
+@pytest.mark.parametrize("collective", [("all-reduce", "ring"), ("all-to-all", "pairwise")])
 @pytest.mark.parametrize("spread", ["one", "split"])
 def test_messages_end_alike_one_by_one_and_in_arrays(monkeypatch, collective, spread):
     for seed in range(3):
-        network = build(
-            "random", hosts=8, probability=0.4, seed=seed, bandwidth=1e9, latency=1e-4
-        )
+        network = build("random", hosts=8, probability=0.4, seed=seed, bandwidth=1e9, latency=1e-4)
         unlike = dict(enumerate(np.random.default_rng(seed).uniform(0.3, 1.0, 16)))
         router = Wiring(network=network.degraded(unlike), spread=spread)
         rounds = TABLE[collective].rounds(8, 1e6)

@@ -29,10 +29,7 @@ def simulated(jobs, bandwidth, *, says_alone=False):
         amounts = [sizes[link] for link in links]
         alone = max((b / bandwidth[link] for link, b in sizes.items()), default=0.0)
         job = network.start(
-            *(links, amounts),
-            weight=weight,
-            latency=latency,
-            alone=alone if says_alone else 0.0,
+            *(links, amounts), weight=weight, latency=latency, alone=alone if says_alone else 0.0
         )
         ends[index] = yield job
 
@@ -71,10 +68,7 @@ def scenarios(draw):
     size = st.sampled_from([1.0, 3.0, 10.0, 64.0])
     times = st.sampled_from([0.0, 0.0, 0.5, 1.0, 7.25])
     job = st.tuples(
-        times,
-        st.dictionaries(link, size, max_size=4),
-        st.sampled_from([1.0, 1.0, 2.0, 5.0]),
-        times,
+        times, st.dictionaries(link, size, max_size=4), st.sampled_from([1.0, 1.0, 2.0, 5.0]), times
     )
     return draw(st.lists(job, min_size=1, max_size=8)), bandwidth
 

@@ -45,12 +45,7 @@ def test_no_two_nodes_are_in_one_place(family, parameters):
 
 @pytest.mark.parametrize(
     ("family", "parameters"),
-    [
-        *FAMILIES,
-        ("fat-tree", {"k": 8}),
-        ("star", {"hosts": 60}),
-        ("ring", {"hosts": 64}),
-    ],
+    [*FAMILIES, ("fat-tree", {"k": 8}), ("star", {"hosts": 60}), ("ring", {"hosts": 64})],
 )
 def test_labels_are_shown_and_do_not_overlap(family, parameters):
     (axes,) = draw(build(family, **parameters, **LINK)).axes
@@ -76,11 +71,7 @@ def test_what_cannot_be_drawn_is_refused(tmp_path):
 PLAN = {
     "model": {"name": "alexnet"},
     "batch": {"global": 16, "micro": 1},
-    "cluster": {
-        "device": "a100-sxm4-80gb",
-        "nodes": 16,
-        "network": {"link": "ethernet-10"},
-    },
+    "cluster": {"device": "a100-sxm4-80gb", "nodes": 16, "network": {"link": "ethernet-10"}},
 }
 
 

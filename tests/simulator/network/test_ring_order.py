@@ -8,11 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rehearsal.simulator.engines.network.ring_order import (
-    best_ring_order,
-    ring_load,
-    snake,
-)
+from rehearsal.simulator.engines.network.ring_order import best_ring_order, ring_load, snake
 from rehearsal.simulator.engines.network.ring_search import Search
 from rehearsal.topologies.graphs import build
 from rehearsal.topologies.graphs.families import build_node
@@ -118,18 +114,14 @@ def test_neighbours_on_the_snake_are_neighbours_in_the_grid(shape):
 
 
 def test_crossing_leaves_only_where_it_must():
-    wiring = wiring_of(
-        "leaf-spine", leaves=2, hosts_per_leaf=4, spines=1, oversubscription=4
-    )
+    wiring = wiring_of("leaf-spine", leaves=2, hosts_per_leaf=4, spines=1, oversubscription=4)
     across = [0, 4, 1, 5, 2, 6, 3, 7]
     assert ring_load(wiring, across) == 4 * ring_load(wiring, range(8))
     assert best_ring_order(wiring, across).load == ring_load(wiring, range(8))
 
 
 def test_large_tiers_keep_leaves_together():
-    wiring = wiring_of(
-        "leaf-spine", leaves=16, hosts_per_leaf=8, spines=2, oversubscription=4
-    )
+    wiring = wiring_of("leaf-spine", leaves=16, hosts_per_leaf=8, spines=2, oversubscription=4)
     best = best_ring_order(wiring, shuffled(128))
     assert best.load == ring_load(wiring, range(128)) < best.given_load
 
@@ -169,9 +161,7 @@ def test_the_ring_of_a_cube_mesh_uses_double_links_only():
         ("switch", 8, {}),
     ],
 )
-def test_a_ring_of_devices_enters_and_leaves_each_node_once(
-    family, adapters, parameters, nodes
-):
+def test_a_ring_of_devices_enters_and_leaves_each_node_once(family, adapters, parameters, nodes):
     machine = machine_of(family, 8, adapters, nodes, **parameters)
     best = best_ring_order(machine, shuffled(8 * nodes))
     assert best.load == 1.0  # one hop over an adapter
@@ -193,14 +183,9 @@ def test_some_devices_of_some_nodes_are_ordered_too():
 @pytest.mark.parametrize("devices", [1, 4])
 @pytest.mark.parametrize(
     ("family", "parameters"),
-    [
-        ("fat-tree", {"k": 6}),
-        ("leaf-spine", {"leaves": 6, "spines": 2, "hosts_per_leaf": 5}),
-    ],
+    [("fat-tree", {"k": 6}), ("leaf-spine", {"leaves": 6, "spines": 2, "hosts_per_leaf": 5})],
 )
-def test_a_search_finds_no_better_ring_on_a_healthy_clos(
-    family, parameters, devices, seed
-):
+def test_a_search_finds_no_better_ring_on_a_healthy_clos(family, parameters, devices, seed):
     router = wiring_of(family, **parameters)
     if devices > 1:
         node = build_node("switch", devices=devices, adapters=2, **ENDS)

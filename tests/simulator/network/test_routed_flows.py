@@ -49,8 +49,7 @@ def test_both_solvers_give_the_same_arrival_times(family, monkeypatch):
     number = len(found.latency)
     routes = Flows(found.start, found.link, found.fraction, np.ones(number))
     events = [
-        (rng.uniform(0, 3), int(rng.integers(number)), rng.uniform(1e8, 2e9))
-        for _ in range(80)
+        (rng.uniform(0, 3), int(rng.integers(number)), rng.uniform(1e8, 2e9)) for _ in range(80)
     ]
 
     solvers = []

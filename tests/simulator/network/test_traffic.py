@@ -105,9 +105,7 @@ def test_two_trees_take_what_the_closed_form_says_however_few_their_pieces(piece
     st.randoms(use_true_random=False),
 )
 @laws
-def test_forms_agree_and_carry_the_same_bytes_on_idle_networks(
-    key, family, amount, route, random
-):
+def test_forms_agree_and_carry_the_same_bytes_on_idle_networks(key, family, amount, route, random):
     (ranks, size), (latency, spread) = amount, route
     # Where the fluid form is not exact the messages are simulated, so this is equality
     # and not the 1 % that would be enough.
@@ -170,9 +168,7 @@ def test_groups_run_together_and_share_links():
     assert apart.isolated_time() == pytest.approx(one.isolated_time(), rel=EXACT, abs=0)
     both = Traffic.place(crossbar, [range(4), range(4)], rounds, latency=0.0)
     alone = Traffic.place(crossbar, [range(4)], rounds, latency=0.0)
-    assert both.isolated_time() == pytest.approx(
-        2 * alone.isolated_time(), rel=EXACT, abs=0
-    )
+    assert both.isolated_time() == pytest.approx(2 * alone.isolated_time(), rel=EXACT, abs=0)
 
 
 def test_traffic_that_contends_slows_both_and_bytes_stay():
@@ -180,9 +176,7 @@ def test_traffic_that_contends_slows_both_and_bytes_stay():
     job = Traffic.place(crossbar, [range(6)], ring(6, 1e6), latency=0.0)
     together, network = simulated([job, job], crossbar.bandwidth)
     assert together == pytest.approx(2 * job.isolated_time(), rel=EXACT, abs=0)
-    assert network.carried() == pytest.approx(
-        2 * job.bytes_on_links(), rel=EXACT, abs=0
-    )
+    assert network.carried() == pytest.approx(2 * job.bytes_on_links(), rel=EXACT, abs=0)
     expanded, _ = simulated([job, job], crossbar.bandwidth, expanded=True)
     assert expanded == pytest.approx(together, rel=EXACT, abs=0)
 
@@ -215,9 +209,7 @@ def test_start_delays_and_what_has_no_bytes(expanded):
 def test_a_participant_that_begins_late_holds_up_the_others():
     crossbar = wired("star", 8)
     on_time = Traffic.place(crossbar, [range(8)], ring(8, 8e6), latency=0.0)
-    late = Traffic.place(
-        crossbar, [range(8)], ring(8, 8e6), latency=0.0, delays={3: 0.01}
-    )
+    late = Traffic.place(crossbar, [range(8)], ring(8, 8e6), latency=0.0, delays={3: 0.01})
     assert not late.is_even
     expected = on_time.isolated_time() + 0.01
     assert late.isolated_time() == pytest.approx(expected, rel=ROUNDING, abs=0)
@@ -257,9 +249,7 @@ def test_rounds_placed_one_by_one_are_those_placed_together(family, monkeypatch)
     router = wired(family, 8, latency=1e-6)
     rounds = TABLE["all-to-all", "pairwise"].rounds(8, 1e6)
     together = Traffic.place(router, [range(8)], rounds, latency=0.0)
-    monkeypatch.setattr(
-        "rehearsal.simulator.engines.network.routed_messages.MAX_KEPT", 0
-    )
+    monkeypatch.setattr("rehearsal.simulator.engines.network.routed_messages.MAX_KEPT", 0)
     apart = Traffic.place(router, [range(8)], rounds, latency=0.0)
     assert apart.form == together.form
     assert apart.isolated_time() == together.isolated_time()
@@ -308,14 +298,7 @@ def test_a_ring_in_any_order_keeps_the_pace_of_its_slowest_message(
 
 def test_a_switch_that_adds_carries_each_link_of_a_tree_once():
     row = TABLE["all-reduce", "in-network"]
-    tree = build(
-        "leaf-spine",
-        leaves=3,
-        hosts_per_leaf=4,
-        spines=1,
-        bandwidth=1e9,
-        latency=1e-6,
-    )
+    tree = build("leaf-spine", leaves=3, hosts_per_leaf=4, spines=1, bandwidth=1e9, latency=1e-6)
     router = Wiring(network=tree, paths=usual_paths(tree))
     job = Traffic.place(router, [range(12)], row.rounds(12, 1e6), latency=0.0)
     assert job.bytes_on_links() == pytest.approx(np.full(tree.num_links, 1e6))
@@ -332,8 +315,7 @@ def test_without_a_tree_of_switches_nothing_adds(family):
 
 
 @pytest.mark.parametrize(
-    ("groups", "message"),
-    [([range(2), range(3)], "of one size"), ([[0, 9]], "beyond 0 … 3")],
+    ("groups", "message"), [([range(2), range(3)], "of one size"), ([[0, 9]], "beyond 0 … 3")]
 )
 def test_groups_that_do_not_fit_are_refused(groups, message):
     with pytest.raises(GraphError, match=message):

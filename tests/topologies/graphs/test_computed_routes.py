@@ -157,9 +157,7 @@ def test_computed_routes_follow_replaced_latencies_and_bandwidths(seed):
     network, rng = random_network(seed)
     factors = rng.uniform(0.5, 2.0, (2, network.num_links))
     network = replace(
-        network,
-        bandwidth=network.bandwidth * factors[0],
-        latency=network.latency * factors[1],
+        network, bandwidth=network.bandwidth * factors[0], latency=network.latency * factors[1]
     )
     pairs = all_pairs(network)
     every = routes(network, pairs)

@@ -81,9 +81,7 @@ def test_the_known_half_is_the_worst_even_cut(family, parameters):
     if not network.half or network.num_hosts > 16:
         return
     assert len(network.half) == network.num_hosts // 2
-    halves = list(_all_halves(network.num_hosts))[
-        :: 1 if len(network.levels) < 1 else 7
-    ]
+    halves = list(_all_halves(network.num_hosts))[:: 1 if len(network.levels) < 1 else 7]
     worst = min(cut_bandwidth(network, half) for half in halves)
     assert bisection(network).bandwidth <= worst * (1 + 1e-12)
 
@@ -103,11 +101,7 @@ def test_links_come_in_pairs_and_cannot_be_written():
 )
 def test_oversubscription_is_what_was_asked_for(oversubscription, core, expected):
     network = build(
-        "clos",
-        **CLOS,
-        oversubscription=oversubscription,
-        core_oversubscription=core,
-        **LINK,
+        "clos", **CLOS, oversubscription=oversubscription, core_oversubscription=core, **LINK
     )
     found = figures(network)
     assert found.oversubscription == pytest.approx(expected)
@@ -150,10 +144,7 @@ def test_dragonfly_groups_are_joined_two_by_two():
     network = build("dragonfly", a=4, h=2, p=2, g=9, **LINK)
     router = network.source >= network.num_hosts
     router &= network.target >= network.num_hosts
-    groups = [
-        (ends[router] - network.num_hosts) // 4
-        for ends in (network.source, network.target)
-    ]
+    groups = [(ends[router] - network.num_hosts) // 4 for ends in (network.source, network.target)]
     pairs = [pair for pair in zip(*groups, strict=True) if pair[0] != pair[1]]
     assert len(pairs) == len(set(pairs)) == 9 * 8
     ports = np.bincount(network.source, minlength=network.num_nodes)
@@ -200,9 +191,7 @@ def test_what_makes_no_network_is_refused(family, parameters, message):
         build(family, **parameters, **LINK)
 
 
-@pytest.mark.parametrize(
-    ("bandwidth", "latency"), [(0.0, 0.0), (math.inf, 0.0), (1.0, -1.0)]
-)
+@pytest.mark.parametrize(("bandwidth", "latency"), [(0.0, 0.0), (math.inf, 0.0), (1.0, -1.0)])
 def test_impossible_links_are_refused(bandwidth, latency):
     with pytest.raises(GraphError, match=r"link (bandwidth|latency) must be"):
         build("ring", hosts=4, bandwidth=bandwidth, latency=latency)

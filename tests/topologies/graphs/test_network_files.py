@@ -94,13 +94,7 @@ def edge(a, b, **more):
             },
             "no reverse edge",
         ),
-        (
-            {
-                "nodes": [{"id": "s", "kind": "switch"}],
-                "edges": [],
-            },
-            "at least 1",
-        ),
+        ({"nodes": [{"id": "s", "kind": "switch"}], "edges": []}, "at least 1"),
     ],
 )
 def test_json_that_is_no_network_is_refused(tmp_path, content, message):

@@ -43,9 +43,7 @@ DGX1 = [
     [0, 0, 1, 0, 1, 2, 0, 2],
     [0, 0, 0, 1, 2, 1, 2, 0],
 ]
-each_node = pytest.mark.parametrize(
-    ("family", "devices", "adapters", "parameters"), CASES
-)
+each_node = pytest.mark.parametrize(("family", "devices", "adapters", "parameters"), CASES)
 
 
 def node_of(family, devices, adapters, parameters):
@@ -84,9 +82,7 @@ def test_routes_lead_there_and_no_device_or_adapter_passes_them_on(
 
 
 @each_node
-def test_every_device_has_its_share_of_the_nearest_adapters(
-    family, devices, adapters, parameters
-):
+def test_every_device_has_its_share_of_the_nearest_adapters(family, devices, adapters, parameters):
     node = node_of(family, devices, adapters, parameters)
     shares = adapter_shares(node, node_routes(node))
     assert (devices, adapters) == shares.shape
@@ -197,12 +193,7 @@ def test_the_table_describes_every_kind_of_node():
         ("hybrid-cube-mesh", 8, PCIE | {"links": 5}, "8 GPUs with 6"),
         ("pcie-dual-root", 8, {"adapters_on": "roof"}, "allowed: switch, socket"),
         ("pcie-dual-root", 8, {"switches": -1}, "cannot be negative"),
-        (
-            "switch",
-            8,
-            {"plx": 2},
-            "switch has no parameter 'plx'; it takes pcie_bandwidth",
-        ),
+        ("switch", 8, {"plx": 2}, "switch has no parameter 'plx'; it takes pcie_bandwidth"),
     ],
 )
 def test_what_makes_no_node_is_refused(family, devices, parameters, message):

@@ -81,11 +81,7 @@ def test_options_that_a_network_does_not_have_are_refused_at_once(options, messa
 @pytest.mark.parametrize(
     ("family", "parameters", "expected"),
     [
-        (
-            "wheel",
-            {"hosts": 8},
-            "wheel of 8: diameter 2, mean path 1.5, bisection 6 × 12.5 GB/s",
-        ),
+        ("wheel", {"hosts": 8}, "wheel of 8: diameter 2, mean path 1.5, bisection 6 × 12.5 GB/s"),
         (
             "leaf-spine",
             {"leaves": 2, "hosts_per_leaf": 4, "spines": 2, "oversubscription": 2.0},
@@ -116,9 +112,7 @@ def test_figures_are_of_what_failures_leave():
     leaves = {"leaves": 2, "hosts_per_leaf": 2, "spines": 2}
     for spine in (6, 7):
         text = described("leaf-spine", (4, spine), **leaves)
-        assert text.endswith(
-            "bisection 1 × 12.5 GB/s, oversubscription 2, 1 failed link"
-        )
+        assert text.endswith("bisection 1 × 12.5 GB/s, oversubscription 2, 1 failed link")
 
 
 def test_an_uplink_to_a_switch_without_uplinks_is_none():
@@ -142,9 +136,7 @@ def test_links_that_failed_one_way_count_in_the_bisection():
 
 
 def test_a_cut_network_has_no_figures_and_says_so():
-    expected = (
-        "ring of 4: partitioned, some hosts cannot reach each other, 2 failed links"
-    )
+    expected = "ring of 4: partitioned, some hosts cannot reach each other, 2 failed links"
     assert expected == described("ring", (0, 1), (2, 3), hosts=4)
 
 

@@ -42,8 +42,7 @@ def leaves(values):
 def tensors_in(values):
     """Tensors with real storage; of a DTensor, the local one."""
     found = (
-        value._local_tensor if isinstance(value, DTensor) else value
-        for value in leaves(values)
+        value._local_tensor if isinstance(value, DTensor) else value for value in leaves(values)
     )
     return [
         tensor

@@ -30,9 +30,7 @@ class Logistic:
         frequency = 1 / np.arange(1.0, _FEATURES + 1)
         self.samples = _SAMPLES
         self.start: Floats = np.zeros(_FEATURES)
-        self._features = rng.choice(
-            _FEATURES, (_SAMPLES, _PRESENT), p=frequency / frequency.sum()
-        )
+        self._features = rng.choice(_FEATURES, (_SAMPLES, _PRESENT), p=frequency / frequency.sum())
         true = rng.standard_normal(_FEATURES)
         right = 1 / (1 + np.exp(-true[self._features].sum(axis=1)))
         self._labels = np.where(rng.random(_SAMPLES) < right, 1.0, -1.0)

@@ -43,8 +43,7 @@ class Gossip:
         self._is_early = task.setting.keys.prefetch > 0
         self._rounds = gossip_rounds(exchange, graph)
         self._readers = [
-            Counter(other for others in each for other in others)
-            for each in self._rounds
+            Counter(other for others in each for other in others) for each in self._rounds
         ]
         self._models = [Model(task, worker) for worker in task.workers]
         self.held: list[Floats] = [np.append(task.problem.start, 1.0)] * len(graph)

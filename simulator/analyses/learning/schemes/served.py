@@ -65,9 +65,7 @@ class Served:
 
     def prepare(self, worker: int, steps: int) -> None:
         """Let the worker's steps up to its next exchange be computed early."""
-        self._prepared[worker] = self._prefetcher.announce(
-            self._steps_to(worker, steps)
-        )
+        self._prepared[worker] = self._prefetcher.announce(self._steps_to(worker, steps))
 
     def happen(self, event: Happening) -> None:
         """Change parameters as servers and workers do."""
@@ -128,9 +126,7 @@ class Served:
             self._added.append((total, factor))
             if len(self._added) < self._needed:
                 return
-            total, factor = (
-                sum(each) / self._needed for each in zip(*self._added, strict=True)
-            )
+            total, factor = (sum(each) / self._needed for each in zip(*self._added, strict=True))
             self._added = []
         change = self._optimizer(total)
         self.shared = self.shared - (change if factor == 1 else factor * change)

@@ -7,9 +7,7 @@ from functools import partial
 
 from rehearsal.simulator.analyses.learning.optimizers import OPTIMIZERS
 from rehearsal.simulator.analyses.learning.schemes.algorithm import Algorithm
-from rehearsal.simulator.analyses.learning.schemes.asynchronous_diloco import (
-    AsynchronousDiloco,
-)
+from rehearsal.simulator.analyses.learning.schemes.asynchronous_diloco import AsynchronousDiloco
 from rehearsal.simulator.analyses.learning.schemes.elastic import Elastic
 from rehearsal.simulator.analyses.learning.schemes.gossip import Gossip
 from rehearsal.simulator.analyses.learning.schemes.gossip_beside import GossipBeside

@@ -10,11 +10,7 @@ from rehearsal.models.huggingface.hub import config_path
 from rehearsal.models.repositories import catalogue_name, resembled_name
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.files import Files
-from rehearsal.simulator.interop.importing.finetuning.tools import (
-    TORCHTUNE,
-    TRAINER,
-    Tool,
-)
+from rehearsal.simulator.interop.importing.finetuning.tools import TORCHTUNE, TRAINER, Tool
 from rehearsal.simulator.interop.importing.numbers import flag
 from rehearsal.simulator.interop.importing.settings import Settings, short
 from rehearsal.simulator.interop.importing.shell.expansion import known_part
@@ -36,8 +32,7 @@ _TARGETS = (
 _REPOSITORY = re.compile(r"\w[\w.-]*/[\w.-]+")
 _FOLDERS = re.compile(r"(models?|checkpoints?|ckpts?|outputs?|saves?|data|path)/")
 SUPERVISED = (
-    "modelled as supervised fine-tuning, without paired samples, generation or a"
-    " second model"
+    "modelled as supervised fine-tuning, without paired samples, generation or a second model"
 )
 _MULTIMODAL = re.compile(r"(?<![a-z])(vl|omni)(?![a-z])")
 _STORED = {
@@ -122,9 +117,7 @@ def _read_length(settings: Settings, draft: Draft) -> None:
     elif source and not length:
         length = source + (target or 0)
     draft.set("model.sequence_length", length)
-    usual = (
-        512 if re.search("bert|t5|bart", model) else 1024 if "gpt2" in model else 2048
-    )
+    usual = 512 if re.search("bert|t5|bart", model) else 1024 if "gpt2" in model else 2048
     draft.guess("model.sequence_length", usual, "the job sets no maximum length")
     is_packed = settings.flag("sample_packing", "packing", "neat_packing")
     is_padded = settings.flag("pad_to_sequence_len", "pad_to_max_length")
@@ -139,9 +132,7 @@ def _read_length(settings: Settings, draft: Draft) -> None:
 
 def _read_lora(settings: Settings, tool: Tool, draft: Draft) -> None:
     method = settings.text(*_METHODS, "peft_type", "peft_method")
-    switch = settings.flag(
-        "use_peft", "use_lora", "lora_enable", "use_peft_lora", "lora"
-    )
+    switch = settings.flag("use_peft", "use_lora", "lora_enable", "use_peft_lora", "lora")
     rank = settings.number("lora_r", "lora_rank", "lora_dim")
     targets = settings.words(*_TARGETS)
     is_linear = settings.flag("lora_target_linear")
@@ -176,9 +167,7 @@ def _read_lora(settings: Settings, tool: Tool, draft: Draft) -> None:
         draft.set("model.double_quantization", is_double)
 
 
-def _set_targets(
-    targets: list[str], tool: Tool, draft: Draft, *, is_linear: bool
-) -> None:
+def _set_targets(targets: list[str], tool: Tool, draft: Draft, *, is_linear: bool) -> None:
     if is_linear or {"all", "all-linear", "all_linear"} & set(targets):
         others = [name for name in targets if name in {"lm_head", "embed_tokens"}]
         draft.set("model.adapter_matrices", ["all", *others] if others else "all")
@@ -193,15 +182,11 @@ def _set_targets(
         draft.guess("model.adapter_matrices", "all", "the job lists no LoRA targets")
 
 
-def _storage(
-    settings: Settings, tool: Tool, draft: Draft, *, is_implied: bool
-) -> str | None:
+def _storage(settings: Settings, tool: Tool, draft: Draft, *, is_implied: bool) -> str | None:
     """The format of quantized base weights, or None."""
     names = ("quantization_bit", "quant_bits", "bits", "load_in_kbits")
     bits = settings.number(*names)
-    four = settings.flag(
-        "load_in_4bit", "use_4bit_quantization", "use_4bit", "use_qlora"
-    )
+    four = settings.flag("load_in_4bit", "use_4bit_quantization", "use_4bit", "use_qlora")
     kind = settings.text("bnb_4bit_quant_type", "quantization_type", "quant_type")
     method = settings.text("quantization_method", "quant_method")
     if settings.flag("gptq") or settings.flag("q_lora"):
@@ -226,9 +211,7 @@ def _guess_quantization(settings: Settings, draft: Draft) -> None:
     if found and found[0] and "model.adapter_rank" in draft.values:
         draft.guess("model.quantization", found[0], f"from the name {short(name)}")
     elif found:
-        reason = (
-            "its quantization is ignored; with LoRA, use --set model.quantization=…"
-        )
+        reason = "its quantization is ignored; with LoRA, use --set model.quantization=…"
         draft.lose(short(name), reason)
 
 
@@ -257,6 +240,4 @@ def _read_kernels(settings: Settings, draft: Draft) -> None:
     elif name := next((n for n in _ATTENTION if kernel in _ATTENTION[n]), None):
         draft.set("training.attention_kernel", name)
     elif kernel not in {"", "auto", "false"}:
-        draft.leave(
-            f"attention kernel {short(kernel)}", "the default kernel is assumed"
-        )
+        draft.leave(f"attention kernel {short(kernel)}", "the default kernel is assumed")

@@ -5,17 +5,11 @@ from __future__ import annotations
 import re
 from math import prod
 
-from rehearsal.simulator.interop.importing.deepspeed import (
-    stated_batch,
-    stated_precision,
-)
+from rehearsal.simulator.interop.importing.deepspeed import stated_batch, stated_precision
 from rehearsal.simulator.interop.importing.draft import UNKNOWN_VALUE, Draft
 from rehearsal.simulator.interop.importing.files import Files
 from rehearsal.simulator.interop.importing.finetuning.merging import merged
-from rehearsal.simulator.interop.importing.finetuning.model import (
-    SUPERVISED,
-    read_model,
-)
+from rehearsal.simulator.interop.importing.finetuning.model import SUPERVISED, read_model
 from rehearsal.simulator.interop.importing.finetuning.reasons import explain
 from rehearsal.simulator.interop.importing.finetuning.sharding import (
     deepspeed_config,
@@ -62,9 +56,7 @@ _MICRO = (
 )
 
 
-_DIVIDED_BATCH = re.compile(
-    r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE
-)
+_DIVIDED_BATCH = re.compile(r"\(\([\s(]*\$?\{?(\w*(?:batch|bs)\w*)\}?\s*/", re.IGNORECASE)
 
 
 def read_finetuning(files: Files, launch: Launch | None, draft: Draft) -> None:
@@ -88,9 +80,7 @@ def read_finetuning(files: Files, launch: Launch | None, draft: Draft) -> None:
         _guess_divided_batch(launch, draft)
     draft.set("run.steps", settings.number("max_steps", "max_train_steps"))
     settings.report(draft, explain)
-    for line in (
-        launch.options.unknown + list(launch.options.strays()) if launch else ()
-    ):
+    for line in launch.options.unknown + list(launch.options.strays()) if launch else ():
         draft.lose(line, UNKNOWN_VALUE)
 
 
@@ -159,9 +149,7 @@ def _read_optimizer(settings: Settings, draft: Draft) -> None:
     name = settings.text("optim", "optimizer")
     if not name:
         return
-    found = (
-        plain for pattern, plain in _OPTIMIZERS.items() if re.search(pattern, name)
-    )
+    found = (plain for pattern, plain in _OPTIMIZERS.items() if re.search(pattern, name))
     optimizer = next(found, None)
     if optimizer is None:
         reason = "unsupported optimizer, modelled as Adam"
@@ -194,9 +182,7 @@ def _place(settings: Settings, said: Place, tool: Tool, draft: Draft) -> None:
     """The cluster. Without a launcher, it is the smallest that the layout suggests."""
     inner = _model_parallel_size(draft)
     shards = settings.number("dp_shard_size", "parallelism_config_dp_shard_size")
-    copies = settings.number(
-        "dp_replicate_size", "parallelism_config_dp_replicate_size"
-    )
+    copies = settings.number("dp_replicate_size", "parallelism_config_dp_replicate_size")
     if shards and not said.per_node:
         said = Place.of(shards * (copies or 1) * inner)
     whole = settings.number(*_GLOBAL)
@@ -251,9 +237,7 @@ def _read_batch(settings: Settings, tool: Tool, files: Files, draft: Draft) -> N
         draft.lose("gradient_accumulation_steps is not set", "1 is assumed")
     rounds = rounds or 1
     if whole and whole != micro * rounds * replicas:
-        draft.lose(
-            settings.shown(*_GLOBAL), "the other batch settings give another size"
-        )
+        draft.lose(settings.shown(*_GLOBAL), "the other batch settings give another size")
     note = f"micro-batch {micro} x {rounds} accumulation steps x {replicas} replicas"
     draft.set("batch.global", micro * rounds * replicas, note)
 

@@ -10,12 +10,7 @@ from typing import Any
 from rehearsal.simulator.interop.importing.deepspeed import read_engine
 from rehearsal.simulator.interop.importing.draft import Draft
 from rehearsal.simulator.interop.importing.files import Files
-from rehearsal.simulator.interop.importing.finetuning.tools import (
-    AXOLOTL,
-    SWIFT,
-    TORCHTUNE,
-    Tool,
-)
+from rehearsal.simulator.interop.importing.finetuning.tools import AXOLOTL, SWIFT, TORCHTUNE, Tool
 from rehearsal.simulator.interop.importing.kinds import Document
 from rehearsal.simulator.interop.importing.numbers import flag, integer
 from rehearsal.simulator.interop.importing.settings import Settings, short
@@ -36,16 +31,12 @@ _SWIFT_PRESET = re.compile(r"zero([0-3])(_offload)?")
 
 def read_degrees(settings: Settings, draft: Draft) -> None:
     """Fill in tensor, context and expert parallelism."""
-    tensor = settings.number(
-        "tensor_parallel_size", "tp_size", "parallelism_config_tp_size"
-    )
+    tensor = settings.number("tensor_parallel_size", "tp_size", "parallelism_config_tp_size")
     ring = settings.number(
         *("context_parallel_size", "sequence_parallel_degree"),
         *("cp_size", "parallelism_config_cp_size"),
     )
-    ulysses = settings.number(
-        "sequence_parallel_size", "sp_size", "parallelism_config_sp_size"
-    )
+    ulysses = settings.number("sequence_parallel_size", "sp_size", "parallelism_config_sp_size")
     method = settings.text("parallelism_config_cp_comm_strategy")
     if (expert := settings.number("expert_parallel_size", "ep_size") or 1) > 1:
         draft.set("parallelism.expert", expert)

@@ -35,11 +35,7 @@ class Tool(NamedTuple):
 
 TRAINER = Tool("Trainer")
 AXOLOTL = Tool(
-    "Axolotl",
-    micro=1,
-    has_checkpointing=False,
-    has_double_quantization=True,
-    loads_16_bit=True,
+    "Axolotl", micro=1, has_checkpointing=False, has_double_quantization=True, loads_16_bit=True
 )
 LLAMA_FACTORY = Tool(
     "LLaMA-Factory",

@@ -107,8 +107,7 @@ def _read_length(options: Options, draft: Draft) -> None:
     second = options.number("decoder-seq-length")
     if second and tokens and second != tokens:
         draft.lose(
-            options.shown("decoder-seq-length"),
-            "all layers use the encoder's sequence length",
+            options.shown("decoder-seq-length"), "all layers use the encoder's sequence length"
         )
     draft.set("model.sequence_length", tokens)
     if tokens is None:
@@ -126,9 +125,7 @@ def _read_blocks(options: Options, draft: Draft) -> None:
     draft.set("model.layers", layers or None)
 
 
-def _read_dimensions(
-    options: Options, draft: Draft, family: str, *, is_gated: bool
-) -> None:
+def _read_dimensions(options: Options, draft: Draft, family: str, *, is_gated: bool) -> None:
     hidden = options.number(*MEGATRON["model.hidden"]) or 0
     inner = options.number(*MEGATRON["model.feed_forward"])
     draft.set("model.hidden", hidden or None)
@@ -139,9 +136,7 @@ def _read_dimensions(
         inner = int(4 * hidden * 2 / 3) // 64 * 64
         if options.has("glu-activation"):
             inner = 4 * hidden  # these forks keep the width, and add the gate
-        draft.set(
-            "model.feed_forward", inner, "Megatron-LM's default for this hidden size"
-        )
+        draft.set("model.feed_forward", inner, "Megatron-LM's default for this hidden size")
     elif inner and family == "llama" and not is_gated:
         note = (
             f"two thirds of {inner}, which keeps the parameter count: this model"
@@ -162,12 +157,7 @@ def _read_heads(options: Options, draft: Draft) -> None:
     draft.set("model.heads", heads)
     if options.has("group-query-attention"):
         draft.set("model.kv_heads", options.number(*MEGATRON["model.kv_heads"]))
-    forks = (
-        "num-key-value-heads",
-        "num-kv-heads",
-        "num-attention-heads-kv",
-        "kv-head-num",
-    )
+    forks = ("num-key-value-heads", "num-kv-heads", "num-attention-heads-kv", "kv-head-num")
     draft.set("model.kv_heads", options.number(*forks))
     if options.text("attention-head-type") == "multiquery":
         draft.set("model.kv_heads", 1)
@@ -175,26 +165,16 @@ def _read_heads(options: Options, draft: Draft) -> None:
     hidden = draft.number("model.hidden", 0)
     if options.has("multi-latent-attention", "kv-lora-rank"):
         draft.values.pop("model.kv_heads", None)
-        draft.set(
-            "model.query_rank", options.number(*MEGATRON["model.query_rank"]) or 0
-        )
+        draft.set("model.query_rank", options.number(*MEGATRON["model.query_rank"]) or 0)
         draft.set("model.kv_rank", options.number(*MEGATRON["model.kv_rank"]) or 512)
-        draft.set(
-            "model.plain_width", options.number(*MEGATRON["model.plain_width"]) or 128
-        )
-        draft.set(
-            "model.rotary_width", options.number(*MEGATRON["model.rotary_width"]) or 64
-        )
-        draft.set(
-            "model.value_width", options.number(*MEGATRON["model.value_width"]) or 128
-        )
+        draft.set("model.plain_width", options.number(*MEGATRON["model.plain_width"]) or 128)
+        draft.set("model.rotary_width", options.number(*MEGATRON["model.rotary_width"]) or 64)
+        draft.set("model.value_width", options.number(*MEGATRON["model.value_width"]) or 128)
     elif width and heads and width * heads != hidden:
         draft.set("model.head_width", width)
 
 
-def _read_experts(
-    options: Options, draft: Draft, experts: int, *, is_gated: bool
-) -> None:
+def _read_experts(options: Options, draft: Draft, experts: int, *, is_gated: bool) -> None:
     draft.set("model.experts", experts)
     chosen = options.number(*MEGATRON["model.top_k"], "moe-top-k")
     # DeepSpeed's experts take one of each token, Megatron-Core's two.

@@ -6,11 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from rehearsal.simulator.interop.importing.numbers import integer
-from rehearsal.simulator.interop.importing.shell.expansion import (
-    is_unknown,
-    known_part,
-    readable,
-)
+from rehearsal.simulator.interop.importing.shell.expansion import is_unknown, known_part, readable
 
 _NO_VALUES = (".yaml", ".yml", ".json", ".toml", "-m")
 """Endings of positional words, which are no further values of the option before."""

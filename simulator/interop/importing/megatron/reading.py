@@ -14,10 +14,7 @@ from rehearsal.simulator.interop.importing.megatron.splits import (
     read_groups,
     read_splits,
 )
-from rehearsal.simulator.interop.importing.megatron.training import (
-    read_batch,
-    read_training,
-)
+from rehearsal.simulator.interop.importing.megatron.training import read_batch, read_training
 
 
 def read_megatron(options: Options, said: Place, files: Files, draft: Draft) -> None:

@@ -150,8 +150,7 @@ _LOSSY: Mapping[str, str] = {
         "batch size ramp-up is not modelled; the full batch is used from the first step"
     ),
     **dict.fromkeys(
-        ("window-size", "sliding-window"),
-        "sliding-window attention is modelled as full attention",
+        ("window-size", "sliding-window"), "sliding-window attention is modelled as full attention"
     ),
     "spec": "custom layer specs are not modelled; the default GPT layer is assumed",
     "first-last-layers-bf16": "all layers are modelled in the same precision",

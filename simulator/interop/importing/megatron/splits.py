@@ -65,8 +65,7 @@ def _read_pipeline(options: Options, draft: Draft) -> None:
     chunk = options.number("num-layers-per-virtual-pipeline-stage")
     stages = options.number(*MEGATRON["parallelism.virtual_stages"])
     ends = tuple(
-        options.has(f"account-for-{part}-in-pipeline-split")
-        for part in ("embedding", "loss")
+        options.has(f"account-for-{part}-in-pipeline-split") for part in ("embedding", "loss")
     )
     if ranks <= 1:
         return
@@ -126,9 +125,7 @@ def _layout_counts(layout: str) -> list[int]:
     """
     text = layout.replace(",", "").replace("\\", "")
     for pattern in (r"\(([^()]+)\)\*(\d{1,6})", r"(.)\*(\d{1,6})"):
-        length = sum(
-            len(part) * int(times) for part, times in re.findall(pattern, text)
-        )
+        length = sum(len(part) * int(times) for part, times in re.findall(pattern, text))
         if length > 2 * MOST_BLOCKS:
             return []
         text = re.sub(pattern, lambda found: found[1] * int(found[2]), text)
@@ -140,9 +137,7 @@ def read_groups(options: Options, draft: Draft) -> None:
     """Fill in the sizes of groups that depend on the cluster, once that is known."""
     per_node = draft.number("cluster.devices_per_node")
     replicas = draft.number("cluster.nodes") * per_node
-    replicas //= draft.number("parallelism.tensor") * draft.number(
-        "parallelism.pipeline"
-    )
+    replicas //= draft.number("parallelism.tensor") * draft.number("parallelism.pipeline")
     if draft.number("parallelism.zero", 0):
         instances = options.number(*MEGATRON["parallelism.shard"]) or 1
         if instances > 1 and replicas % instances == 0:

@@ -40,10 +40,7 @@ def read_batch(options: Options, draft: Draft) -> None:
     if options.has("rampup-batch-size"):
         draft.lose(
             options.shown("rampup-batch-size"),
-            (
-                "batch size ramp-up is not modelled; the full batch is used from the"
-                " first step"
-            ),
+            ("batch size ramp-up is not modelled; the full batch is used from the first step"),
         )
 
 
@@ -56,9 +53,7 @@ def read_training(options: Options, draft: Draft) -> None:
     name = (options.text(*MEGATRON["training.optimizer"]) or "adam").lower()
     optimizer = plan_value(MEGATRON_OPTIMIZERS, name)
     if optimizer is None:
-        draft.lose(
-            options.shown("optimizer"), "unsupported optimizer, modelled as Adam"
-        )
+        draft.lose(options.shown("optimizer"), "unsupported optimizer, modelled as Adam")
     draft.set("training.optimizer", optimizer or "adam")
     if options.has(*MEGATRON["training.offload"]):
         draft.set("training.offload", True)
@@ -96,13 +91,9 @@ def _read_formats(options: Options, draft: Draft) -> None:
     gradients = _FORMATS.get(chosen or "", gradients)
     options.raw("fp8-format", "fp4-format")
     if options.has("fp8-format", "fp8-hybrid", "fp8-e4m3"):
-        recipe = plan_value(
-            MEGATRON_FP8_RECIPES, options.text("fp8-recipe") or "delayed"
-        )
+        recipe = plan_value(MEGATRON_FP8_RECIPES, options.text("fp8-recipe") or "delayed")
         if recipe is None:
-            draft.lose(
-                options.shown("fp8-recipe"), "modelled with one scale per tensor"
-            )
+            draft.lose(options.shown("fp8-recipe"), "modelled with one scale per tensor")
         precision = recipe or "fp8"
     if options.has("fp4-format"):
         precision = "nvfp4"
@@ -114,8 +105,7 @@ def _read_formats(options: Options, draft: Draft) -> None:
 
 def _read_messages(options: Options, draft: Draft, *, is_old: bool) -> None:
     is_beside = (
-        options.has(*MEGATRON["synchronization.overlap"])
-        or options.text("DDP-impl") == "torch"
+        options.has(*MEGATRON["synchronization.overlap"]) or options.text("DDP-impl") == "torch"
     )
     draft.set("synchronization.overlap", is_beside)
     elements = options.number(*MEGATRON["synchronization.bucket"])

@@ -10,11 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from rehearsal.simulator.interop.importing.shell.arithmetic import computed
-from rehearsal.simulator.interop.importing.shell.expansion import (
-    Variables,
-    joined,
-    known_part,
-)
+from rehearsal.simulator.interop.importing.shell.expansion import Variables, joined, known_part
 
 _NUMBERS: Mapping[str, Callable[[int, int], bool]] = {
     "-eq": lambda a, b: a == b,

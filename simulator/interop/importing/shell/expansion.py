@@ -13,13 +13,10 @@ _OPEN, _CLOSE = "\ue000", "\ue001"  # around what only a run could say
 _BLANK = "\ue002"  # in it, so that nothing divides it
 _UNKNOWN = re.compile(f"{_OPEN}([^{_CLOSE}]*){_CLOSE}")
 _PARAMETER = re.compile(
-    r"(?P<count>#?)(?P<name>!?\w+|[@*#?$!-])(?:\[(?P<index>[^]]*)\])?(?P<rest>.*)",
-    re.DOTALL,
+    r"(?P<count>#?)(?P<name>!?\w+|[@*#?$!-])(?:\[(?P<index>[^]]*)\])?(?P<rest>.*)", re.DOTALL
 )
 _NAME = re.compile(r"[A-Za-z_]\w*|[0-9@*#?$!-]")
-_FOLDER = re.compile(
-    r"\s*(pwd|dirname .*|cd .*pwd.*|realpath .*|readlink .*)\s*", re.DOTALL
-)
+_FOLDER = re.compile(r"\s*(pwd|dirname .*|cd .*pwd.*|realpath .*|readlink .*)\s*", re.DOTALL)
 _LONGEST = 200_000
 _DEEPEST = 20
 
@@ -114,9 +111,7 @@ def document(text: str, variables: Variables) -> str:
 def _pieces(raw: str, variables: Variables, depth: int) -> Iterator[_Piece]:
     """Parts of a word: quoted, expanded or plain."""
     if depth > _DEEPEST:
-        raise TooLong(
-            "shell variables are nested too deeply or refer to each other in a cycle"
-        )
+        raise TooLong("shell variables are nested too deeply or refer to each other in a cycle")
     place = 0
     while place < len(raw):
         sign, end = raw[place], part_end(raw, place)

@@ -121,9 +121,7 @@ class _Reader:
             (self._choice if word == "if" else self._case)(is_run=is_run)
             body = self.script[begin : self.place] if self.undecided else ()
             if any(_SETS_NUMBER.match(each.text) for each in body):
-                reason = (
-                    "not known, so a branch that sets values was chosen as if empty"
-                )
+                reason = "not known, so a branch that sets values was chosen as if empty"
                 self.reading.doubts.append((self.undecided, reason))
             self.undecided = outer
         elif word in {"while", "until"}:
@@ -353,9 +351,7 @@ class _Reader:
             self._start_with(before)
 
     def _inner(self, script: Sequence[Token]) -> None:
-        reader = _Reader(
-            script, self.reading, self.sourced, self.functions, self.depth + 1
-        )
+        reader = _Reader(script, self.reading, self.sourced, self.functions, self.depth + 1)
         reader.block(set(), is_run=True)
 
     def _assign(self, name: str, raw: str, *, is_added: bool) -> None:

@@ -39,11 +39,7 @@ from rehearsal.simulator.lowering.replicas.sharding.messages import (
 )
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
 from rehearsal.simulator.lowering.replicas.sharding.units import Part, Unit, parts_of
-from rehearsal.simulator.lowering.replicas.sharding.visits import (
-    Order,
-    Visit,
-    visits_of,
-)
+from rehearsal.simulator.lowering.replicas.sharding.visits import Order, Visit, visits_of
 from rehearsal.simulator.lowering.replicas.states import held_by_zero
 from rehearsal.simulator.lowering.stage_work import LoweredStage, stages_of
 from rehearsal.simulator.planning.plan import Plan
@@ -113,12 +109,7 @@ class ShardedPasses:
         return tuple(self.ends.values())
 
     def emit(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit the next pass.
 
@@ -145,12 +136,7 @@ class ShardedPasses:
             self._cast_back(emitter)
 
     def _emit_whole(
-        self,
-        emitter: Emitter,
-        action: Action,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, action: Action, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         """Emit a pass between whose layers nothing happens."""
         body = self.step.stages[action.stage].bodies[action.kind]
@@ -173,9 +159,7 @@ class ShardedPasses:
     def _key(self, place: int) -> Hashable:
         """Key of a visit; the last of a pass has that of the pass."""
         action = self.visits[place].action
-        is_last = place + 1 == len(self.visits) or (
-            self.visits[place + 1].action != action
-        )
+        is_last = place + 1 == len(self.visits) or (self.visits[place + 1].action != action)
         return action if is_last else (action, place)
 
     def _gather_ahead(self, emitter: Emitter) -> None:
@@ -210,12 +194,7 @@ class ShardedPasses:
         self.num_gathered = max(self.num_gathered, end)
 
     def _compute(
-        self,
-        emitter: Emitter,
-        visit: Visit,
-        after: tuple[Hashable, ...],
-        *,
-        waits: bool,
+        self, emitter: Emitter, visit: Visit, after: tuple[Hashable, ...], *, waits: bool
     ) -> None:
         gathered = ("gather", self.rank, self.place)
         if gathered in emitter.drafts:
@@ -243,9 +222,7 @@ class ShardedPasses:
         key = ("part", kind, part, visit.is_gathered)
         return emitter.made(key, lambda: self._new_body(emitter, visit, part, low))
 
-    def _new_body(
-        self, emitter: Emitter, visit: Visit, part: Part, low: LoweredStage
-    ) -> Body:
+    def _new_body(self, emitter: Emitter, visit: Visit, part: Part, low: LoweredStage) -> Body:
         """Body of a visit of a part; equal layers share one."""
         kind, unit = visit.action.kind, part.unit
         layers = _layer_items(low, part, kind)
@@ -275,9 +252,7 @@ class ShardedPasses:
             works = (*self.narrow.get(unit, ()), *works)
             kind = ("cast", unit, unit in self.narrow)
             body = emitter.body(kind, f"cast {unit.name}", "backward", *works)
-            emitter.emit(
-                key, Draft("compression", (self.rank,), "compute", body, after)
-            )
+            emitter.emit(key, Draft("compression", (self.rank,), "compute", body, after))
             after = (key,)
             self.narrow[unit] = casting_back(self.rule, unit)
         if unit not in self.reducing:
@@ -310,11 +285,7 @@ class ShardedPasses:
 
 
 def emit_new_parameters(
-    emitter: Emitter,
-    plan: Plan,
-    rule: Sharding,
-    stages: tuple[LoweredStage, ...],
-    rank: int,
+    emitter: Emitter, plan: Plan, rule: Sharding, stages: tuple[LoweredStage, ...], rank: int
 ) -> None:
     """Emit the gathering of what a rank's optimizer has updated, under ZeRO-1 and 2."""
     mine = stages_of(stages, rank)
@@ -332,18 +303,14 @@ def emit_new_parameters(
     emitter.emit(("parameters", rank), draft)
 
 
-def _gather_body(
-    emitter: Emitter, rule: Sharding, unit: Unit, *, is_again: bool = False
-) -> Body:
+def _gather_body(emitter: Emitter, rule: Sharding, unit: Unit, *, is_again: bool = False) -> Body:
     again = gathering_again(rule, unit) if is_again else ()
     messages = gathering(rule, unit) + again
     key = ("gather", unit, len(messages))
     return emitter.made(key, lambda: Body(f"gather {unit.name}", "message", messages))
 
 
-def _layer_items(
-    low: LoweredStage, part: Part, kind: Kind
-) -> tuple[tuple[Item, ...], ...]:
+def _layer_items(low: LoweredStage, part: Part, kind: Kind) -> tuple[tuple[Item, ...], ...]:
     """Items of a part's layers, in the order of a pass."""
     layers: list[Passes] = []
     for of_layer, count in low.passes:

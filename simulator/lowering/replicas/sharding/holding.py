@@ -15,36 +15,22 @@ from rehearsal.simulator.lowering.formats import element_bytes
 from rehearsal.simulator.lowering.replicas.held_parameters import Held
 from rehearsal.simulator.lowering.replicas.sharding.lingering import lingering_bytes
 from rehearsal.simulator.lowering.replicas.sharding.rule import Sharding
-from rehearsal.simulator.lowering.replicas.sharding.units import (
-    Unit,
-    has_root_embeddings,
-    parts_of,
-)
-from rehearsal.simulator.lowering.replicas.sharding.visits import (
-    Visit,
-    held_bytes,
-    visits_of,
-)
+from rehearsal.simulator.lowering.replicas.sharding.units import Unit, has_root_embeddings, parts_of
+from rehearsal.simulator.lowering.replicas.sharding.visits import Visit, held_bytes, visits_of
 from rehearsal.simulator.lowering.replicas.states import (
     States,
     held_by_zero,
     kept_precision,
     whole_states,
 )
-from rehearsal.simulator.lowering.replicas.visited_passes import (
-    Details,
-    LiveBuffers,
-    Visits,
-)
+from rehearsal.simulator.lowering.replicas.visited_passes import Details, LiveBuffers, Visits
 from rehearsal.simulator.lowering.stage_work import LoweredStage
 from rehearsal.simulator.planning.plan import Plan
 from rehearsal.simulator.primitives.schedules.actions import Row
 from rehearsal.topologies.units import Bytes, Count
 
 
-def divided_states(
-    plan: Plan, rule: Sharding, zero: int, *, of_experts: bool
-) -> States:
+def divided_states(plan: Plan, rule: Sharding, zero: int, *, of_experts: bool) -> States:
     """Bytes that a device keeps for each parameter, after division [B each].
 
     With 16-bit parameters and gradients and Adam, 2 + 2 + 12 bytes, of which ZeRO
@@ -70,9 +56,7 @@ def divided_states(
     return States(kept, widest / shards, optimizer)
 
 
-def saved_by_sharding(
-    plan: Plan, rule: Sharding, parameters: Count, experts: Count
-) -> Bytes:
+def saved_by_sharding(plan: Plan, rule: Sharding, parameters: Count, experts: Count) -> Bytes:
     """Whole gradients less a rank's shards of them [B].
 
     Args:
@@ -82,8 +66,7 @@ def saved_by_sharding(
         experts: those among them that not all replicas hold [1].
     """
     dense, sparse = (
-        divided_states(plan, rule, 2, of_experts=each).gradients
-        for each in (False, True)
+        divided_states(plan, rule, 2, of_experts=each).gradients for each in (False, True)
     )
     shards = dense * (parameters - experts) + sparse * experts
     return maximum(rule.gradient * parameters - shards, 0.0)

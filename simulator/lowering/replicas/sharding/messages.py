@@ -125,8 +125,6 @@ def _divided(
     """
     name, pattern = each.name, each.pattern
     dense = [Message(name, pattern, each.axis, each.size * size) for size in sizes]
-    experts = Message(
-        f"expert {name}", pattern, rule.expert_axis, each.size * of_experts
-    )
+    experts = Message(f"expert {name}", pattern, rule.expert_axis, each.size * of_experts)
     sent = (*((one, rule.shards) for one in dense), (experts, rule.expert_shards))
     return tuple(message for message, ranks in sent if ranks > 1 and message.size)

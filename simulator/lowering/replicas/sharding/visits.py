@@ -25,12 +25,7 @@ from rehearsal.simulator.lowering.replicas.sharding.units import Part, Unit
 from rehearsal.simulator.primitives.schedules.actions import Action, Kind, Row
 from rehearsal.topologies.units import Bytes, Count
 
-_NEEDING: dict[int, tuple[Kind, ...]] = {
-    0: (),
-    1: ("F",),
-    2: ("F",),
-    3: ("F", "B", "I"),
-}
+_NEEDING: dict[int, tuple[Kind, ...]] = {0: (), 1: ("F",), 2: ("F",), 3: ("F", "B", "I")}
 
 
 class Visit(NamedTuple):
@@ -53,9 +48,7 @@ class Visit(NamedTuple):
     summed: Count = 0.0
 
 
-def visits_of(
-    rule: Sharding, row: Row, parts: Mapping[int, tuple[Part, ...]]
-) -> tuple[Visit, ...]:
+def visits_of(rule: Sharding, row: Row, parts: Mapping[int, tuple[Part, ...]]) -> tuple[Visit, ...]:
     """Visits of a rank, in order.
 
     Args:
@@ -222,9 +215,7 @@ class _Walk:
         held = self.there.parameters
         if self._is_dropped(action, part, is_next=is_next):
             self.there.discard(unit)
-        is_reduced = bool(
-            self._reduces(action, unit) and part.is_owner and unit.parameters
-        )
+        is_reduced = bool(self._reduces(action, unit) and part.is_owner and unit.parameters)
         summed = self._summed(action, unit)
         if is_reduced:
             self.summed.discard(unit)

@@ -62,9 +62,7 @@ class AsynchronousDiloco(Served):
         """Steps of each worker in a period, fewer for slow ones if asked for [1]."""
         return self._periods
 
-    def _work(
-        self, run: Run, servers: Servers, merges: Merges, worker: Worker
-    ) -> Process:
+    def _work(self, run: Run, servers: Servers, merges: Merges, worker: Worker) -> Process:
         steps = self._periods[worker.number]
         while True:
             run.lap(worker)

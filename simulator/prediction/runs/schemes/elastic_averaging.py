@@ -100,9 +100,7 @@ class ElasticAveraging(Served):
                 yield worker.compute(self._prefetch)
 
 
-def _pull(
-    centre: Centre, worker: Worker, pushed: simpy.Event
-) -> Generator[simpy.Event, Any, int]:
+def _pull(centre: Centre, worker: Worker, pushed: simpy.Event) -> Generator[simpy.Event, Any, int]:
     """Bring the centre once the last push is over; the value is its version."""
     yield pushed
     return (yield from centre.pull(worker))

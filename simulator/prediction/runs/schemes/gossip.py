@@ -28,30 +28,15 @@ from typing_extensions import override
 from rehearsal.simulator.engines.clock import Clock
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.neighbor_links import NeighborLinks
-from rehearsal.simulator.prediction.runs.neighbors import (
-    Graph,
-    gossip_rounds,
-    neighbors_of,
-)
-from rehearsal.simulator.prediction.runs.node_messages import (
-    neighbor_messages,
-    pair_messages,
-)
+from rehearsal.simulator.prediction.runs.neighbors import Graph, gossip_rounds, neighbors_of
+from rehearsal.simulator.prediction.runs.node_messages import neighbor_messages, pair_messages
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.servers import node_rate
 from rehearsal.simulator.prediction.runs.setting import Setting
-from rehearsal.simulator.prediction.runs.transfers import (
-    Transfer,
-    received_rate,
-    time_alone,
-)
+from rehearsal.simulator.prediction.runs.transfers import Transfer, received_rate, time_alone
 from rehearsal.simulator.prediction.runs.worker import Pace, Worker
-from rehearsal.simulator.pricing.link_fits import (
-    adapter_rate,
-    connection_rate,
-    link_fit,
-)
+from rehearsal.simulator.pricing.link_fits import adapter_rate, connection_rate, link_fit
 from rehearsal.simulator.primitives.workload import Pattern
 from rehearsal.topologies.units import Bytes, BytesPerSecond, Count, Seconds
 
@@ -108,9 +93,7 @@ class Gossip(Scheme):
             size = sends * self._setting.parameter_bytes
             yield LedgerRow("send", "data", size, sends)
 
-    def _work(
-        self, run: Run, done: Steps, exchanges: Exchanges, worker: Worker
-    ) -> Process:
+    def _work(self, run: Run, done: Steps, exchanges: Exchanges, worker: Worker) -> Process:
         setting, number, rounds = self._setting, worker.number, exchanges.rounds
         while True:
             run.lap(worker)
@@ -171,9 +154,7 @@ class Exchanges:
         yield self._clock.timeout(self._links.latencies[group] + transfer(setting))
 
 
-def neighbor_transfers(
-    setting: Setting, op: Pattern, paces: Sequence[Pace]
-) -> Sequence[Transfer]:
+def neighbor_transfers(setting: Setting, op: Pattern, paces: Sequence[Pace]) -> Sequence[Transfer]:
     """Parameters that go from one worker to a neighbour."""
     if len(paces) == 1:
         return ()
@@ -184,8 +165,7 @@ def neighbor_transfers(
     if setting.links is not None:
         rounds = [[others[:1] for others in gossip_graph(setting)]]
         time = time_alone(
-            setting,
-            lambda run, to: Exchanges(run.clock, setting, rounds).receive(0, to.number),
+            setting, lambda run, to: Exchanges(run.clock, setting, rounds).receive(0, to.number)
         )
     return (Transfer("parameter", op, 2, size, received_rate(paces, size), time),)
 

@@ -32,11 +32,7 @@ from rehearsal.simulator.planning.tables.schemes import synchronous_periods
 from rehearsal.simulator.prediction.results.metrics import LedgerRow
 from rehearsal.simulator.prediction.runs.all_reduce import Sums
 from rehearsal.simulator.prediction.runs.means import Exchange, Mean, Means, mean_bytes
-from rehearsal.simulator.prediction.runs.pieces import (
-    Piece,
-    layer_pieces,
-    whole_fragments,
-)
+from rehearsal.simulator.prediction.runs.pieces import Piece, layer_pieces, whole_fragments
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.scheme import Scheme
 from rehearsal.simulator.prediction.runs.setting import Setting
@@ -80,9 +76,7 @@ class PeriodicMeans(Scheme):
         means = steps * early + 1 - early  # of all workers, in as many steps
         self.steps_per_update = steps * setting.workers.count / means
         copies = 2 if keys.spec.has_outer_step else 1  # outer ones, and their momentum
-        self.device_bytes: Bytes = (
-            copies * setting.parameter_bytes * setting.share / parts
-        )
+        self.device_bytes: Bytes = copies * setting.parameter_bytes * setting.share / parts
 
     @override
     def simulate(self) -> Run:
@@ -138,8 +132,7 @@ class PeriodicMeans(Scheme):
         order = stops(period, keys.fragments, keys.overlap_steps, self._pieces)
         of_all, members = self._of_all.begin(run.clock), self._of_groups.members
         groups = [
-            self._of_groups.begin(run.clock)
-            for _ in range(self._setting.workers.count // members)
+            self._of_groups.begin(run.clock) for _ in range(self._setting.workers.count // members)
         ]
 
         def work(worker: Worker) -> Process:
@@ -151,11 +144,7 @@ class PeriodicMeans(Scheme):
 
 
 def _work(
-    run: Run,
-    period: int,
-    order: Sequence[Stop],
-    rounds: Sequence[Sequence[Mean]],
-    worker: Worker,
+    run: Run, period: int, order: Sequence[Stop], rounds: Sequence[Sequence[Mean]], worker: Worker
 ) -> Process:
     """What a worker does, round after round.
 
@@ -201,9 +190,7 @@ def pieces_of(setting: Setting) -> tuple[Piece, ...]:
     return whole_fragments(setting.keys.fragments)
 
 
-def stops(
-    period: int, fragments: int, delay: int, pieces: Sequence[Piece]
-) -> tuple[Stop, ...]:
+def stops(period: int, fragments: int, delay: int, pieces: Sequence[Piece]) -> tuple[Stop, ...]:
     """When pieces are sent and taken within a period, in order.
 
     Args:

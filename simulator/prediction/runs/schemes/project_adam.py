@@ -76,9 +76,7 @@ class ProjectAdam(Served):
         run.go(partial(self._work, run, servers, copies), is_spread=True)
         return run
 
-    def _work(
-        self, run: Run, servers: Servers, copies: Copies, worker: Worker
-    ) -> Process:
+    def _work(self, run: Run, servers: Servers, copies: Copies, worker: Worker) -> Process:
         start = run.clock.process
         pushed, pulled = run.clock.event().succeed(), run.clock.event().succeed(0)
         read = 0
@@ -114,9 +112,7 @@ def _push(
 class Copies:
     """Copies of the parameters on other servers, which follow the first."""
 
-    def __init__(
-        self, clock: simpy.Environment, setting: Setting, servers: Servers
-    ) -> None:
+    def __init__(self, clock: simpy.Environment, setting: Setting, servers: Servers) -> None:
         """Begin with equal copies."""
         others, part = setting.keys.copies - 1, _WORD * setting.parameters
         size = others * part / busy(setting)
@@ -159,9 +155,7 @@ def product_time(setting: Setting, images: Count) -> Seconds:
     achieved = Achieved(host, load_profile(host.profile), peak, peak)
     share = Share(samples=images, element=_WORD, gradient=_WORD)
     products = (
-        work
-        for layer in _fully_connected(setting)
-        for work in layer.backward_weight(share)
+        work for layer in _fully_connected(setting) for work in layer.backward_weight(share)
     )
     return sum(formula_time(work, achieved) for work in products) / busy(setting)
 

@@ -25,12 +25,7 @@ from rehearsal.simulator.cost_models.formulas.servers import summing_time
 from rehearsal.simulator.lowering.formats import optimizer_traffic
 from rehearsal.simulator.prediction.runs.run import Process, Run
 from rehearsal.simulator.prediction.runs.schemes.served import Served
-from rehearsal.simulator.prediction.runs.servers import (
-    Servers,
-    busy,
-    is_inside,
-    memory_rate,
-)
+from rehearsal.simulator.prediction.runs.servers import Servers, busy, is_inside, memory_rate
 from rehearsal.simulator.prediction.runs.setting import Setting
 from rehearsal.simulator.prediction.runs.worker import Worker
 from rehearsal.simulator.pricing.link_fits import link_fit

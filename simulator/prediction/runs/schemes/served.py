@@ -50,9 +50,7 @@ class Served(Scheme):
             return Servers(run.clock, setting, has_optimizer=steps, push=Push(up))
 
         push = served_time(
-            setting,
-            lambda run, worker: servers(run).send(worker),
-            [pace.sent for pace in paces],
+            setting, lambda run, worker: servers(run).send(worker), [pace.sent for pace in paces]
         )
         pull = served_time(
             setting,
@@ -61,9 +59,7 @@ class Served(Scheme):
         )
         return (
             Transfer(self.pushed, "push", count, up, sent_rate(paces, up), push),
-            Transfer(
-                "parameter", "pull", count, down, received_rate(paces, down), pull
-            ),
+            Transfer("parameter", "pull", count, down, received_rate(paces, down), pull),
         )
 
     def _pulls_and_pushes(self) -> tuple[int, int]:

@@ -48,9 +48,7 @@ class StaleSynchronous(Served):
         run.go(work, is_spread=False, cycle=self._bound + 1)
         return run
 
-    def _work(
-        self, run: Run, servers: Servers, clocks: CommonClock, worker: Worker
-    ) -> Process:
+    def _work(self, run: Run, servers: Servers, clocks: CommonClock, worker: Worker) -> Process:
         known = 0  # steps of all workers that its parameters contain
         pushed = run.clock.event().succeed()
         while True:
